@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/recovery.proto",
             "pflex/control.proto",
             "pflex/process.proto",
+            "pflex/properties.proto",
             "pflex/refused.proto",
             "pflex/topology.proto",
             "pflex/vitals.proto",

@@ -1,7 +1,7 @@
 //! The contract between all processes: ids, sizes, frames, tokens, protobuf types. Nothing here does I/O.
 //!
 //! Reading order: [`ids`], [`geometry`], [`followed`], [`pg`], [`rebuild`], [`codec`], [`frame`], [`data`], [`token`],
-//! [`tree`], [`status`], [`bearer`], [`join_token`], [`roles`], [`pb`].
+//! [`tree`], [`status`], [`bearer`], [`join_token`], [`reference`](mod@reference), [`roles`], [`pb`].
 
 pub mod bearer;
 pub mod codec;
@@ -14,6 +14,7 @@ pub mod join_token;
 pub mod pb;
 pub mod pg;
 pub mod rebuild;
+pub mod reference;
 pub mod roles;
 pub mod status;
 pub mod token;

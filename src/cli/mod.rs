@@ -15,6 +15,7 @@ mod event;
 mod fault_set;
 mod health;
 mod key;
+mod label;
 mod limits;
 mod log_level;
 mod login;
@@ -118,6 +119,9 @@ enum Command {
     /// Copies that are being filled again.
     #[command(after_help = "Example:\n  pflex rebuild list --watch")]
     Rebuild(rebuild::Args),
+    /// Key-value notes on volumes and other objects.
+    #[command(after_help = "Example:\n  pflex label set volume db owner=billing")]
+    Label(label::Args),
     /// IO tokens.
     #[command(after_help = "Example:\n  pflex token list")]
     Token(token::Args),
@@ -209,6 +213,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Device(args) => done(tool(args.target).block_on(async |tool| device::run(args.verb, tool).await)),
         Command::Volume(args) => done(tool(args.target).block_on(async |tool| volume::run(args.verb, tool).await)),
         Command::Rebuild(args) => done(tool(args.target).block_on(async |tool| rebuild::run(args.verb, tool).await)),
+        Command::Label(args) => done(tool(args.target).block_on(async |tool| label::run(args.verb, tool).await)),
         Command::Token(args) => done(tool(args.target).block_on(async |tool| token::run(args.verb, tool).await)),
         Command::Event(args) => done(tool(args.target).block_on(async |tool| event::run(args.verb, tool).await)),
         Command::Alert(args) => {

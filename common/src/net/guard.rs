@@ -16,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustls::ServerConfig;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
@@ -72,6 +73,8 @@ pub struct Incoming {
     pages: Option<Pages>,
     cluster_only: bool,
     refused: Option<Refused>,
+    /// Set for a web server: its TLS while the process has no certificate of the cluster.
+    https: Option<Arc<ServerConfig>>,
     /// Connections that have not said yet what they speak, and those that are shown a page. Each holds its place.
     undecided: JoinSet<Option<Guarded>>,
 }
@@ -101,6 +104,7 @@ impl Incoming {
             pages: None,
             cluster_only: false,
             refused: None,
+            https: None,
             undecided,
         }
     }
@@ -122,6 +126,23 @@ impl Incoming {
     #[must_use]
     pub fn with_pages(self, pages: Pages) -> Self {
         Self { pages: Some(pages), ..self }
+    }
+
+    /// For a web server, which speaks HTTP/1 only: takes TLS by `config` while the process has no certificate of the cluster.
+    #[must_use]
+    pub fn or_tls(self, config: Arc<ServerConfig>) -> Self {
+        Self { https: Some(config), ..self }
+    }
+
+    /// The TLS of the process's identity. A web server must not offer HTTP/2 in it, or browsers would choose that.
+    fn acceptor(&self) -> Option<TlsAcceptor> {
+        let acceptor = identity::acceptor()?;
+        if self.https.is_none() {
+            return Some(acceptor);
+        }
+        let mut config = ServerConfig::clone(acceptor.config());
+        config.alpn_protocols.clear();
+        Some(Arc::new(config).into())
     }
 
     fn admit(&mut self, stream: TcpStream, peer: SocketAddr) -> Option<Guarded> {
@@ -160,7 +181,12 @@ impl tokio_stream::Stream for Incoming {
             match ready!(self.listener.poll_accept(context)) {
                 Ok((stream, peer)) => {
                     let Some(guarded) = self.admit(stream, peer) else { continue };
-                    let (acceptor, pages) = (identity::acceptor(), self.pages.clone());
+                    let (acceptor, pages) = (self.acceptor(), self.pages.clone());
+                    if let Some(config) = self.https.clone().filter(|_| acceptor.is_none()) {
+                        let secured = tokio::time::timeout(self.limits.greeting, guarded.secured_if_asked(config));
+                        self.undecided.spawn(async { secured.await.ok()? });
+                        continue;
+                    }
                     if acceptor.is_none() && pages.is_none() {
                         return Poll::Ready(Some(Ok(guarded)));
                     }
@@ -259,6 +285,15 @@ impl Guarded {
     /// Who is at the other end.
     pub const fn peer(&self) -> &Peer {
         &self.peer
+    }
+
+    /// Makes the TLS handshake if the client begins one, and leaves any other connection as it is.
+    async fn secured_if_asked(self, config: Arc<ServerConfig>) -> Option<Self> {
+        let mut first = [0];
+        if let Stream::Plain(stream) = &self.stream {
+            stream.peek(&mut first).await.ok()?;
+        }
+        if first[0] == TLS_HANDSHAKE { self.secured(&config.into(), None).await } else { Some(self) }
     }
 
     /// Makes the TLS handshake if the client begins one. Plain text from other hosts is refused once TLS is required.

@@ -50,9 +50,10 @@ use pflex_proto::{
     pb::{
         admin_server::AdminServer, cluster_server::ClusterServer, discovery_server::DiscoveryServer,
         insight_server::InsightServer, joining_server::JoiningServer, liveness_server::LivenessServer,
-        placement_server::PlacementServer, recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer,
-        sessions_server::SessionsServer, tokens_server::TokensServer, topology_server::TopologyServer,
-        users_server::UsersServer, vitals_server::VitalsServer, work_server::WorkServer,
+        placement_server::PlacementServer, properties_server::PropertiesServer, recovery_server::RecoveryServer,
+        refused_tokens_server::RefusedTokensServer, sessions_server::SessionsServer, tokens_server::TokensServer,
+        topology_server::TopologyServer, users_server::UsersServer, vitals_server::VitalsServer,
+        work_server::WorkServer,
     },
     roles,
 };
@@ -67,7 +68,7 @@ const LIST_BYTES: usize = 4 << 20;
 
 /// The hash of a password that nobody's request brought: a new cluster's first.
 pub(crate) async fn password_hash(password: String) -> Result<String, tonic::Status> {
-    passwords::hash(password, rand::random()).await
+    passwords::hash(password, rand::random(), &Default::default()).await
 }
 
 /// Every service of the client port, with health and reflection.
@@ -101,6 +102,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         TokensServer: LIST_BYTES,
         RefusedTokensServer: LIST_BYTES,
         AdminServer: SMALL_BYTES,
+        PropertiesServer: SMALL_BYTES,
         TopologyServer: SMALL_BYTES,
         VitalsServer: SMALL_BYTES,
         InsightServer: SMALL_BYTES,

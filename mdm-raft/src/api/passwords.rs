@@ -11,12 +11,12 @@ use pflex_proto::status::{self, Reason};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use crate::state::model::{Setting, Settings};
+
 /// Each takes a processor; the member has other things to do.
 const AT_ONCE: usize = 2;
 /// Who waits behind more than these had better come again.
 const WAITING: usize = 32;
-/// What a person can remember and nobody guesses in a lifetime at the pace that logins are taken.
-const LEAST_CHARS: usize = 8;
 const MOST_BYTES: usize = 1_024;
 
 static PLACES: Semaphore = Semaphore::const_new(WAITING);
@@ -26,9 +26,10 @@ static WORKING: Semaphore = Semaphore::const_new(AT_ONCE);
 static NOBODY: LazyLock<String> = LazyLock::new(|| digest(&rand::random::<[u8; 16]>(), "").unwrap_or_default());
 
 /// The hash that the state keeps. `salt` is random, and the same for a request that comes again.
-pub(super) async fn hash(password: String, salt: [u8; 16]) -> Result<String, Status> {
-    if password.chars().count() < LEAST_CHARS || password.len() > MOST_BYTES {
-        let what = format!("a password has at least {LEAST_CHARS} characters and at most {MOST_BYTES} bytes");
+pub(super) async fn hash(password: String, salt: [u8; 16], settings: &Settings) -> Result<String, Status> {
+    let least = settings.get(Setting::PasswordLength);
+    if (password.chars().count() as u64) < least || password.len() > MOST_BYTES {
+        let what = format!("a password has at least {least} characters and at most {MOST_BYTES} bytes");
         return Err(status::status(Reason::Invalid, what));
     }
     work(move || digest(&salt, &password)).await?.ok_or_else(unusable)
@@ -76,7 +77,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_password_itself_fits_its_hash() {
-        let stored = hash("correct horse".into(), [7; 16]).await.unwrap();
+        let stored = hash("correct horse".into(), [7; 16], &Settings::default()).await.unwrap();
         assert!(stored.starts_with("$argon2id$") && !stored.contains("horse"));
         assert!(verify("correct horse".into(), Some(stored.clone())).await.unwrap());
         for wrong in ["", "correct hors", "correct horse "] {
@@ -84,6 +85,9 @@ mod tests {
         }
         assert!(!verify(String::new(), None).await.unwrap(), "nobody has the empty password");
         assert!(!verify("x".into(), Some("garbage".into())).await.unwrap());
-        assert_eq!(hash("short".into(), [7; 16]).await.unwrap_err().code(), tonic::Code::InvalidArgument);
+        assert_eq!(
+            hash("short".into(), [7; 16], &Settings::default()).await.unwrap_err().code(),
+            tonic::Code::InvalidArgument
+        );
     }
 }

@@ -38,10 +38,12 @@ impl Topology for Api {
     ) -> Result<Response<pb::ListFaultSetsReply>, Status> {
         let pb::ListRequest { stale, name } = request.into_inner();
         let (_, rows) = self
-            .read(stale, |state| match (name.as_str(), state.fault_set_by_name(&name)) {
-                ("", _) => Ok(state.all_fault_sets().map(|set| fault_set_row(state, set)).collect()),
-                (_, Some(set)) => Ok(vec![fault_set_row(state, set)]),
-                (name, None) => Err(error::not_found("fault-set", name)),
+            .read(stale, |state| {
+                match (name.as_str(), state.fault_set_by_name(&state.resolve(pb::EntityKind::FaultSet, &name))) {
+                    ("", _) => Ok(state.all_fault_sets().map(|set| fault_set_row(state, set)).collect()),
+                    (_, Some(set)) => Ok(vec![fault_set_row(state, set)]),
+                    (name, None) => Err(error::not_found("fault-set", name)),
+                }
             })
             .await?;
         Ok(Response::new(pb::ListFaultSetsReply { fault_sets: rows? }))

@@ -183,7 +183,9 @@ impl Users for Api {
     async fn create_user(&self, request: Request<pb::CreateUserRequest>) -> Result<Response<pb::UserRow>, Status> {
         let pb::CreateUserRequest { request, name, password, role } = request.into_inner();
         let salt = self.repeatable(request, "password")?;
-        let password_hash = passwords::hash(password, salt[..16].try_into().expect("32 bytes")).await?;
+        let password_hash =
+            passwords::hash(password, salt[..16].try_into().expect("32 bytes"), &self.look(|state| state.settings()))
+                .await?;
         self.propose_once(request, Body::CreateUser(proto::CreateUser { name: name.clone(), role, password_hash }))
             .await?;
         self.user_named(&name).map(|user| Response::new(row(&user, [0; 2])))
@@ -207,7 +209,12 @@ impl Users for Api {
         let password_hash = match password {
             Some(password) => {
                 let salt = self.repeatable(request, "password")?;
-                passwords::hash(password, salt[..16].try_into().expect("32 bytes")).await?
+                passwords::hash(
+                    password,
+                    salt[..16].try_into().expect("32 bytes"),
+                    &self.look(|state| state.settings()),
+                )
+                .await?
             }
             None => String::new(),
         };

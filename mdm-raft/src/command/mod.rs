@@ -3,15 +3,18 @@
 //! They are protobuf because they are persisted and read by later versions; what they mean is decided only in
 //! `state::apply`. Made by the API services (with a session) and by the leader itself (without).
 
+mod references;
+
 use std::fmt;
 
 use pflex_proto::ids::{ClientId, ClientSequence, Revision};
 
 pub use crate::pb::pflex::mdm::log::v1 as proto;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
+pub use references::PROPERTIES_VERSION;
 
 /// The newest command version this binary applies.
-pub const COMMAND_VERSION: u32 = 7;
+pub const COMMAND_VERSION: u32 = 8;
 /// From which version on volumes may have several layers.
 pub const LAYERS_VERSION: u32 = 7;
 /// What binaries apply that do not say which version they know.
@@ -26,8 +29,11 @@ impl Body {
 
     /// From which version on it is there. No command is of a newer version than its body needs: members of an older build
     /// stop at what they do not know.
-    pub const fn since(&self) -> u32 {
+    pub fn since(&self) -> u32 {
         match self {
+            Self::MapVolumeIf(_) | Self::SetAccessLimit(_) | Self::SetLabels(_) => PROPERTIES_VERSION,
+            _ if self.refers_by_id() => PROPERTIES_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key == "password.min_length") => 8,
             Self::RefuseDevice(_) | Self::ResetDevice(_) => 3,
             Self::SdsLost(lost) if lost.announced => 4,
             Self::OpenClientSession(open) if open.user_id != 0 => 5,

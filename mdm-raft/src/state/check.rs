@@ -46,6 +46,7 @@ impl State {
         self.check_secrets()?;
         self.check_tokens()?;
         self.check_people()?;
+        self.check_properties()?;
         let sums = Sums::of(self);
         hold!(self.sums.missing == sums.missing, "the copies that pools lack differ from the groups");
         self.check_jobs()?;
@@ -505,6 +506,7 @@ impl State {
             || self.policies.changes().next().is_some()
             || self.known_trees.changes().next().is_some()
             || self.mappings.changes().next().is_some()
+            || self.properties.changes().next().is_some()
             || self.tokens.changes().next().is_some()
             || self.bad_tokens.changes().next().is_some()
             || self.group_reports.changes().next().is_some()

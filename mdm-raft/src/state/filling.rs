@@ -66,6 +66,14 @@ impl State {
         in_service.filter_map(room).min_by_key(|room| (room.writable, std::cmp::Reverse(room.percent)))
     }
 
+    /// The part of [`room_of`](Self::room_of) that is taken. None until each of these devices has reported its room.
+    pub fn allocated_of(&self, pool: &Pool, rooms: &BTreeMap<DeviceId, Room>) -> Option<ByteCount> {
+        let devices = self.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive);
+        let rooms = devices.filter(|device| device.draining.is_none()).map(|device| rooms.get(&device.id));
+        let bytes: Option<u64> = rooms.map(|room| Some(room?.of.get().saturating_sub(room?.free.get()))).sum();
+        Some(ByteCount(bytes? / u64::from(pool.copies.max(1))))
+    }
+
     /// What is to be said of a pool in which so much is left; none while it has room.
     pub fn filling(&self, pool: &Pool, left: PoolRoom) -> Option<Filling> {
         let PoolRoom { device, percent, writable } = left;

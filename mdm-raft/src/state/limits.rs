@@ -53,6 +53,10 @@ pub const MAX_MOVES: usize = 512;
 pub const MAX_COPIES: u32 = 4;
 /// Bytes of a name.
 pub const MAX_NAME_BYTES: usize = 63;
+/// Labels of one object. They are notes, and every MDM holds them in memory.
+pub const MAX_LABELS: usize = 16;
+/// Bytes of a label's value.
+pub const MAX_LABEL_BYTES: usize = 255;
 /// Bytes of an address, a version or a path.
 pub const MAX_TEXT_BYTES: usize = 1_024;
 /// Devices one registration may list.

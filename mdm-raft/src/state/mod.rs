@@ -14,6 +14,7 @@ mod activation;
 mod apply;
 mod check;
 mod cuts;
+mod entities;
 mod event;
 mod filling;
 mod homes;
@@ -56,8 +57,8 @@ use self::{
     model::{
         Authority, AuthorityKey, BadTokens, Cluster, ClusterMetrics, Counters, Credential, Cut, Device, Domain, Event,
         EvictionHold, FaultSet, GroupReports, Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken, KeptOutcome,
-        KnownTree, Mapping, MdmStores, Node, NodeMetadata, Password, Pg, Policy, Pool, Position, Sdc, Sds, SecretRow,
-        Session, Settings, TokenChain, User, Volume, VolumeTree,
+        KnownTree, Mapping, MdmStores, Node, NodeMetadata, Password, Pg, Policy, Pool, Position, Properties, Sdc, Sds,
+        SecretRow, Session, Settings, TokenChain, User, Volume, VolumeTree,
     },
     names::Names,
     rows::{
@@ -123,6 +124,7 @@ pub struct State {
     known_trees: Tracked<KnownTree>,
     jobs: Tracked<Job>,
     mappings: Tracked<Mapping>,
+    properties: Tracked<Properties>,
     tokens: Tracked<IoToken>,
     bad_tokens: Tracked<BadTokens>,
     events: Tracked<Event>,
@@ -144,7 +146,7 @@ macro_rules! each_table {
     ($state:expr, $table:ident => $code:expr) => {{
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
             sdcs nodes history metadata health heartbeats metrics pgs volumes trees cuts policies known_trees jobs mappings
-            tokens bad_tokens events group_reports users passwords credentials authorities authority_keys join_tokens);
+            properties tokens bad_tokens events group_reports users passwords credentials authorities authority_keys join_tokens);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         $({ let $table = &mut $state.$field; $code; })*
@@ -169,6 +171,7 @@ impl State {
 
     fn load_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), RowError> {
         match table {
+            Table::Config if rows::properties::is_key(key) => self.properties.load(key, value),
             Table::Config => self.config.load(key, value),
             Table::Secrets => self.secrets.load(key, value),
             Table::Sessions => self.sessions.load(key, value),

@@ -23,7 +23,7 @@ macro_rules! tables {
 }
 
 tables! {
-    /// Cluster identity, id counters, position, token chain.
+    /// Cluster identity, id counters, position, token chain; also `rows::properties`.
     Config = "config",
     /// Generations of the cluster secret.
     Secrets = "secrets",

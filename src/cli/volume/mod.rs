@@ -1,5 +1,6 @@
 //! `pflex volume`: block devices that clients see.
 
+mod access;
 mod chunks;
 mod promise;
 mod record;
@@ -134,10 +135,20 @@ pub(super) enum Verb {
         /// Bytes per second at most, like 100MiB; 0 for no limit.
         #[arg(long, default_value = "0", value_parser = parse_size)]
         bandwidth: u64,
+        /// Refuse if it is mapped to another client.
+        #[arg(long)]
+        exclusive: bool,
         /// Return when the client serves it: what is mapped is known to the client a moment later. And where it takes the
         /// right to write away, wait longer than --timeout for servers that cannot be reached, as `unmap` does.
         #[arg(long)]
         wait: bool,
+    },
+    /// Show or set the most that any mapping of it may allow.
+    #[command(after_help = "Example:\n  pflex volume access-limit golden-image ro")]
+    AccessLimit {
+        #[arg(add = Of::Volumes.candidates())]
+        volume: String,
+        limit: Option<Rights>,
     },
     /// Change how much a client may do with it; what is not named stays. Holds at once, also for what waits already.
     #[command(after_help = "Example:\n  pflex volume limits db sdc1 --iops 500 --bandwidth 50MiB")]
@@ -235,7 +246,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             print(tool, &session, &volume).await
         }
         Verb::Resize { name, size, confirm: args } => resize(tool, &session, name, size, args).await,
-        Verb::Map { volume, sdc, access, iops, bandwidth, wait } => {
+        Verb::Map { volume, sdc, access, iops, bandwidth, exclusive, wait } => {
             let started = Instant::now();
             let what = format!("map volume {volume} to {sdc}");
             let access = match access {
@@ -250,7 +261,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 iops_limit: iops,
                 bandwidth_limit: bandwidth,
             };
-            let reply = change!(session, &what, AdminClient.map_volume(request))?;
+            let reply = access::map(&session, &what, request, exclusive).await?;
             unmap::revoked(&session, &what, ("mapped read-only", "writes"), started, &reply, wait).await?;
             let volume = reply.volume.unwrap_or_default();
             if wait {
@@ -259,6 +270,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             promise::warn_shared(&volume);
             print(tool, &session, &volume).await
         }
+        Verb::AccessLimit { volume, limit } => access::limit(tool, &session, volume, limit).await,
         Verb::Limits { volume, sdc, iops, bandwidth } => {
             let what = format!("limit volume {volume} at {sdc}");
             let request =

@@ -65,7 +65,8 @@ async fn connections(session: &Session, volume: &str, sdc: &str) -> Option<u32> 
     let component = reply.sdcs.into_iter().next()?.component?;
     let endpoint = component.addresses?.management.parse().ok()?;
     let Answer::Serves(stats) = probe::client(endpoint, PROBE).await else { return None };
-    Some(stats.volumes.iter().find(|row| row.name == volume)?.connections)
+    let id = pflex_proto::reference::id_of(volume);
+    Some(stats.volumes.iter().find(|row| row.name == volume || Some(row.volume_id) == id)?.connections)
 }
 
 /// Returns when no server admits any more what was admitted before, or fails when that takes too long. `done` says what

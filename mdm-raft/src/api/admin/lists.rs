@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{DeviceId, SdcId, SdsId},
-    pb::{self, ListRequest},
+    pb::{self, EntityKind, ListRequest},
 };
 use tonic::Status;
 
@@ -34,8 +34,13 @@ impl Api {
         let name = request.name;
         let (_, rows) = self
             .read(request.stale, |state| {
-                named("domain", &name, state.domain_by_name(&name), state.all_domains())
-                    .map(|rows| rows.into_iter().map(convert::domain).collect())
+                named(
+                    "domain",
+                    &name,
+                    state.domain_by_name(&state.resolve(EntityKind::Domain, &name)),
+                    state.all_domains(),
+                )
+                .map(|rows| rows.into_iter().map(convert::domain).collect())
             })
             .await?;
         Ok(pb::ListDomainsReply { domains: rows? })
@@ -45,13 +50,14 @@ impl Api {
         let name = request.name;
         let (used, disks, rooms) = (self.reports().used_bytes(), self.liveness().faults(), self.liveness().rooms());
         let row = |state: &State, pool: &Pool| pb::PoolRow {
+            allocated_bytes: state.allocated_of(pool, &rooms).map(|bytes| bytes.get()),
             devices_to_follow: self.to_follow(state, pool),
             writable_bytes: state.room_left(pool, &rooms).map(|room| room.writable.get()),
             ..pool_row(state, pool, &used, &disks)
         };
         let (_, rows) = self
             .read(request.stale, |state| {
-                named("pool", &name, state.pool_by_name(&name), state.all_pools())
+                named("pool", &name, state.pool_by_name(&state.resolve(EntityKind::Pool, &name)), state.all_pools())
                     .map(|rows| rows.into_iter().map(|pool| row(state, pool)).collect())
             })
             .await?;
@@ -75,7 +81,7 @@ impl Api {
         let (_, rows) = self
             .read(request.stale, |state| {
                 let groups = groups_of_servers(state);
-                named("sds", &name, state.sds_by_name(&name), state.all_sds())
+                named("sds", &name, state.sds_by_name(&state.resolve(EntityKind::Sds, &name)), state.all_sds())
                     .map(|rows| rows.into_iter().map(|sds| sds_row(state, &heard, &groups, sds)).collect())
             })
             .await?;
@@ -86,7 +92,8 @@ impl Api {
         let (name, heard) = (request.name, self.heard());
         let (_, rows) = self
             .read(request.stale, |state| {
-                let rows = named("sdc", &name, state.sdc_by_name(&name), state.all_sdcs())?;
+                let rows =
+                    named("sdc", &name, state.sdc_by_name(&state.resolve(EntityKind::Sdc, &name)), state.all_sdcs())?;
                 // One look at the mappings for all clients: there may be millions.
                 let mut volumes: BTreeMap<SdcId, u32> = BTreeMap::new();
                 state.all_mappings().for_each(|mapping| *volumes.entry(mapping.sdc).or_default() += 1);
@@ -110,8 +117,13 @@ impl Api {
         let name = request.name;
         let (_, rows) = self
             .read(request.stale, |state| {
-                named("volume", &name, state.volume_by_name(&name), state.all_volumes())
-                    .map(|rows| rows.into_iter().map(|row| convert::volume_in(state, row)).collect())
+                named(
+                    "volume",
+                    &name,
+                    state.volume_by_name(&state.resolve(EntityKind::Volume, &name)),
+                    state.all_volumes(),
+                )
+                .map(|rows| rows.into_iter().map(|row| convert::volume_in(state, row)).collect())
             })
             .await?;
         Ok(pb::ListVolumesReply { volumes: rows? })
@@ -121,7 +133,12 @@ impl Api {
         let name = request.pool;
         let (_, rows) = self
             .read(request.stale, |state| {
-                let pools = named("pool", &name, state.pool_by_name(&name), state.all_pools())?;
+                let pools = named(
+                    "pool",
+                    &name,
+                    state.pool_by_name(&state.resolve(EntityKind::Pool, &name)),
+                    state.all_pools(),
+                )?;
                 let pgs = pools.into_iter().flat_map(|pool| state.pgs_of(pool.id));
                 Ok::<_, Status>(pgs.map(convert::pg).collect())
             })
@@ -137,6 +154,8 @@ fn pool_row(state: &State, pool: &Pool, used: &BTreeMap<SdsId, u64>, disks: &Dis
         capacity_bytes: state.room_of(pool).get(),
         provisioned_bytes: usage.provisioned.get(),
         used_bytes: state.used_of(pool, used),
+        provision_limit_bytes: usage.limit().get(),
+        allocated_bytes: None,
         pgs_active: usage.active,
         pgs_degraded: usage.degraded,
         pgs_unavailable: usage.unavailable,

@@ -2,6 +2,7 @@
 //! between.
 
 mod lists;
+mod properties;
 mod revocation;
 mod volumes;
 

@@ -19,6 +19,7 @@ mod older;
 mod pg;
 mod policy;
 mod promote;
+mod properties;
 mod reach;
 mod rebuild;
 mod recovery;
@@ -109,6 +110,7 @@ impl State {
         let context = Context { revision, previous: position.revision, log_time, wall_time_ms: command.wall_time_ms };
         let outcome = self.execute_once(context, command);
 
+        self.drop_orphaned_properties();
         self.refresh_names();
         self.follow_cuts(revision);
         self.refresh_sums();
@@ -125,6 +127,7 @@ impl State {
 
     /// Executes the body, whatever its session.
     fn execute(&mut self, context: Context, command: &Command) -> Outcome {
+        let command = &*self.with_names(command);
         let answer = match self.dispatch(context, command) {
             Ok(answer) => {
                 if let Some(body) = &command.body {
@@ -172,6 +175,9 @@ impl State {
             Body::CreateVolume(create) => self.create_volume(context, create),
             Body::ResizeVolume(resize) => self.resize_volume(resize),
             Body::MapVolume(map) => self.map_volume(context, map),
+            Body::MapVolumeIf(map) => self.map_volume_if(context, map),
+            Body::SetAccessLimit(set) => self.set_access_limit(set),
+            Body::SetLabels(set) => self.set_labels(set),
             Body::UnmapVolume(unmap) => self.unmap_volume(context, unmap),
             Body::LimitMapping(limit) => self.limit_mapping(limit),
             Body::ReconfigurePgs(reconfigure) => self.reconfigure_pgs(reconfigure),

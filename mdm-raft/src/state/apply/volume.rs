@@ -141,6 +141,10 @@ impl State {
             let what = "it is a snapshot, which nobody can write; map it read-only, or let it be written first";
             return Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", map.volume), what));
         }
+        if access == Access::ReadWrite && self.is_limited_to_reading(volume) {
+            let what = "its access limit is read-only; map it read-only, or raise the limit first";
+            return Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", map.volume), what));
+        }
         let before = self.mapping(volume, sdc).cloned();
         if before.is_none() && self.mappings_of(volume).count() >= MAX_MAPPINGS_PER_VOLUME {
             return Err(validate::limit(format!("volume {}", map.volume), MAX_MAPPINGS_PER_VOLUME, "mappings"));

@@ -73,6 +73,8 @@ settings! {
         "a device gets leads, and copies of others, once in service for this long, and once more for each loss in the hour";
     SdcApproval = "sdc.approval", 0, 0..=1,
         "0: an SDC that is added may use what is mapped to it (open); 1: once an operator has approved it, too (approved)";
+    PasswordLength = "password.min_length", 8, 6..=128,
+        "a new password has at least this many characters; existing ones stay valid";
     RebalanceAuto = "rebalance.auto", 1, 0..=1,
         "1: copies move by themselves to devices that hold less than their share, new ones above all; 0: only when asked";
     MovesPerDevice = "rebalance.groups_per_device", 4, 1..=1_024,

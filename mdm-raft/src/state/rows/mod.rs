@@ -10,6 +10,7 @@ mod health;
 mod key;
 pub mod layers;
 mod pg;
+pub mod properties;
 mod recovery;
 mod session;
 mod token;

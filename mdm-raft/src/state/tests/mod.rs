@@ -25,6 +25,7 @@ mod pgs;
 mod planted;
 mod policies;
 mod promotion;
+mod properties;
 mod protected;
 mod random;
 mod reach;

@@ -1,0 +1,81 @@
+//! Labels, access limits and mappings with conditions (`proto/pflex/properties.proto`).
+
+use pflex_proto::{
+    ids::Revision,
+    pb::{self, properties_server},
+};
+use tonic::{Request, Response, Status};
+
+use crate::{
+    api::{Api, error},
+    command::{Body, proto},
+    state::{State, model::Properties},
+};
+
+#[tonic::async_trait]
+impl properties_server::Properties for Api {
+    async fn list(
+        &self,
+        request: Request<pb::ListPropertiesRequest>,
+    ) -> Result<Response<pb::ListPropertiesReply>, Status> {
+        let request = request.into_inner();
+        let (kind, name) = (request.kind(), request.name.as_str());
+        let rows = |state: &State| -> Result<_, Status> {
+            if name.is_empty() {
+                return Ok(state.properties_of_kind(kind).map(|properties| row(state, properties)).collect());
+            }
+            let entity = state.entity(kind, name).ok_or_else(|| error::not_found(kind.word(), name))?;
+            Ok(state.properties_of(entity).into_iter().map(|properties| row(state, properties)).collect())
+        };
+        let (_, rows) = self.read(request.stale, rows).await?;
+        Ok(Response::new(pb::ListPropertiesReply { rows: rows? }))
+    }
+
+    async fn set_labels(&self, request: Request<pb::SetLabelsRequest>) -> Result<Response<pb::SetLabelsReply>, Status> {
+        let pb::SetLabelsRequest { request, kind, name, labels } = request.into_inner();
+        let body = Body::SetLabels(proto::SetLabels { kind, name, labels: labels.into_iter().collect() });
+        self.propose_once(request, body).await?;
+        Ok(Response::new(pb::SetLabelsReply {}))
+    }
+
+    async fn set_access_limit(
+        &self,
+        request: Request<pb::SetAccessLimitRequest>,
+    ) -> Result<Response<pb::Volume>, Status> {
+        let pb::SetAccessLimitRequest { request, volume, read_only } = request.into_inner();
+        let body = Body::SetAccessLimit(proto::SetAccessLimit { volume, read_only });
+        self.change_volume(request, body).await.map(Response::new)
+    }
+
+    async fn map_volume_if(
+        &self,
+        request: Request<pb::MapVolumeIfRequest>,
+    ) -> Result<Response<pb::MappingReply>, Status> {
+        let pb::MapVolumeIfRequest { request, volume, sdc, access, iops_limit, bandwidth_limit, exclusive, exists } =
+            request.into_inner();
+        let name = volume.clone();
+        let map = proto::MapVolumeIf { volume, sdc, access, iops_limit, bandwidth_limit, exclusive, exists };
+        self.change_mapping(request, name, Body::MapVolumeIf(map)).await.map(Response::new)
+    }
+
+    async fn await_revocation(
+        &self,
+        request: Request<pb::AwaitRevocationRequest>,
+    ) -> Result<Response<pb::AwaitRevocationReply>, Status> {
+        let pb::AwaitRevocationRequest { volume_id, revision } = request.into_inner();
+        let (_, now) = self.read(false, State::revision).await?;
+        let revision = if revision == 0 { now } else { Revision(revision) };
+        let waiting_for = Api::await_revocation(self, revision, volume_id.into()).await;
+        Ok(Response::new(pb::AwaitRevocationReply { revision: revision.get(), waiting_for }))
+    }
+}
+
+fn row(state: &State, properties: &Properties) -> pb::PropertiesRow {
+    pb::PropertiesRow {
+        kind: properties.of.kind.into(),
+        id: properties.of.id,
+        name: state.entity_name(properties.of).unwrap_or_default(),
+        labels: properties.labels.clone().into_iter().collect(),
+        read_only: properties.read_only,
+    }
+}

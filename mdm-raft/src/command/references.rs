@@ -1,0 +1,55 @@
+//! The fields of commands in which `id:N` may stand for a name.
+//!
+//! An older build would take it for a name that nothing has. So a command with such a field has the version
+//! [`PROPERTIES_VERSION`], and ids are resolved only in commands of that version or a later one.
+
+use pflex_proto::{pb::EntityKind, reference};
+
+use super::Body;
+
+/// The command version that brought ids in place of names, labels, access limits and mappings with conditions.
+pub const PROPERTIES_VERSION: u32 = 8;
+
+/// One list of fields for both kinds of borrow.
+macro_rules! references {
+    ($body:expr, $($borrow:tt)+) => {{
+        use EntityKind::{Domain, FaultSet, Pool, Sdc, Volume};
+        // `Object` has the numbers of `EntityKind`.
+        let kind = |raw: i32| EntityKind::try_from(raw).unwrap_or_default();
+        match $body {
+            Body::CreatePool(it) => vec![(Domain, $($borrow)+ it.domain)],
+            Body::CreateFaultSet(it) => vec![(Domain, $($borrow)+ it.domain)],
+            Body::CreateSds(it) => vec![(Domain, $($borrow)+ it.domain), (FaultSet, $($borrow)+ it.fault_set)],
+            Body::CreateVolume(it) => vec![(Pool, $($borrow)+ it.pool)],
+            Body::AssignDevice(it) => vec![(Pool, $($borrow)+ it.pool)],
+            Body::SetRebuildPolicy(it) => vec![(Pool, $($borrow)+ it.pool)],
+            Body::Delete(it) => vec![(kind(it.kind), $($borrow)+ it.name)],
+            Body::Rename(it) => vec![(kind(it.kind), $($borrow)+ it.name)],
+            Body::SetLabels(it) => vec![(kind(it.kind), $($borrow)+ it.name)],
+            Body::ApproveSdc(it) => vec![(Sdc, $($borrow)+ it.name)],
+            Body::ResizeVolume(it) => vec![(Volume, $($borrow)+ it.name)],
+            Body::SetAccessLimit(it) => vec![(Volume, $($borrow)+ it.volume)],
+            Body::MapVolume(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
+            Body::MapVolumeIf(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
+            Body::LimitMapping(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
+            Body::UnmapVolume(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
+            _by_name_only => Vec::new(),
+        }
+    }};
+}
+
+impl Body {
+    /// Whether it names an object by id.
+    pub fn refers_by_id(&self) -> bool {
+        references!(self, &).iter().any(|(_, name)| reference::id_of(name).is_some())
+    }
+
+    /// The same command with each reference replaced by what `resolve` makes of it.
+    #[must_use]
+    pub fn resolved(mut self, resolve: impl Fn(EntityKind, &str) -> String) -> Self {
+        for (kind, name) in references!(&mut self, &mut) {
+            *name = resolve(kind, name);
+        }
+        self
+    }
+}

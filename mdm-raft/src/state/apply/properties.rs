@@ -1,0 +1,117 @@
+//! Labels, access limits, mappings with conditions, and commands that name objects by id.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use pflex_proto::pb::EntityKind;
+
+use super::{Context, Effect, Refusal, audit::Deed, done, topology::in_use, validate};
+use crate::{
+    command::{Command, ErrorCode, PROPERTIES_VERSION, proto},
+    state::{
+        State,
+        limits::{MAX_LABEL_BYTES, MAX_LABELS},
+        model::{Access, Entity, Mapping, Properties},
+    },
+};
+
+impl State {
+    /// The command with present names in place of ids, so that refusals and events name objects as people know them.
+    pub(super) fn with_names<'a>(&self, command: &'a Command) -> Cow<'a, Command> {
+        match &command.body {
+            Some(body) if command.version >= PROPERTIES_VERSION && body.refers_by_id() => {
+                let body = Some(body.clone().resolved(|kind, name| self.resolve(kind, name)));
+                Cow::Owned(Command { body, ..*command })
+            }
+            Some(_) | None => Cow::Borrowed(command),
+        }
+    }
+
+    pub(super) fn set_labels(&mut self, set: &proto::SetLabels) -> Effect {
+        let kind = EntityKind::try_from(set.kind).unwrap_or_default();
+        let mut row = self.named_properties(kind, &set.name)?;
+        let object = format!("{} {}", kind.word(), set.name);
+        for (key, value) in &set.labels {
+            let key = validate::name("label", key)?;
+            if value.len() > MAX_LABEL_BYTES || value.contains(char::is_control) {
+                let what = format!("label {key}: a value has at most {MAX_LABEL_BYTES} bytes and no control character");
+                return Err(validate::invalid(object, what));
+            }
+            row.labels.insert(key, value.clone());
+        }
+        row.labels.retain(|_, value| !value.is_empty());
+        if row.labels.len().max(set.labels.len()) > MAX_LABELS {
+            return Err(Refusal::new(ErrorCode::Limit, object, format!("an object has at most {MAX_LABELS} labels")));
+        }
+        self.put_properties(row)
+    }
+
+    pub(super) fn set_labels_deed(set: &proto::SetLabels) -> Deed {
+        let kind = EntityKind::try_from(set.kind).unwrap_or_default().word();
+        let keys: Vec<&str> = set.labels.keys().map(String::as_str).collect();
+        Deed::new("label.set", format!("{kind} {}", set.name), format!("labels changed: {}", keys.join(", ")))
+    }
+
+    /// Takes no right from a client that has it, so no token is revoked.
+    pub(super) fn set_access_limit(&mut self, set: &proto::SetAccessLimit) -> Effect {
+        let row = self.named_properties(EntityKind::Volume, &set.volume)?;
+        let writer = self.mappings_of(row.of.id.into()).find(|mapping| mapping.access == Access::ReadWrite);
+        if let Some(writer) = writer.filter(|_| set.read_only) {
+            let what = format!("sdc {} may write to it; unmap it or map it read-only first", self.client_of(writer));
+            return Err(in_use("volume", &set.volume, what));
+        }
+        self.put_properties(Properties { read_only: set.read_only, ..row })
+    }
+
+    pub(super) fn set_access_limit_deed(set: &proto::SetAccessLimit) -> Deed {
+        let limit = if set.read_only { "read-only" } else { "read-write" };
+        Deed::new("volume.access-limit", format!("volume {}", set.volume), format!("its access limit is {limit}"))
+    }
+
+    pub(super) fn map_volume_if(&mut self, context: Context, map: &proto::MapVolumeIf) -> Effect {
+        let (volume, sdc) = (self.named_volume(&map.volume)?.id, self.named_sdc(&map.sdc)?.id);
+        let exists = self.mapping(volume, sdc).is_some();
+        if map.exists.is_some_and(|expected| expected != exists) {
+            let (code, is) = if exists { (ErrorCode::AlreadyExists, "already") } else { (ErrorCode::NotFound, "not") };
+            let what = format!("it is {is} mapped to sdc {}", map.sdc);
+            return Err(Refusal::new(code, format!("volume {}", map.volume), what));
+        }
+        if let Some(other) = self.mappings_of(volume).find(|other| map.exclusive && other.sdc != sdc) {
+            let what =
+                format!("it is mapped to sdc {}; unmap it first, or allow several clients", self.client_of(other));
+            return Err(in_use("volume", &map.volume, what));
+        }
+        self.map_volume(context, &self.without_conditions(map))
+    }
+
+    /// The plain command for the same mapping. Limits that are not given stay as they are.
+    pub(super) fn without_conditions(&self, map: &proto::MapVolumeIf) -> proto::MapVolume {
+        let ends = self.volume_by_name(&map.volume).zip(self.sdc_by_name(&map.sdc));
+        let now = ends.and_then(|(volume, sdc)| self.mapping(volume.id, sdc.id));
+        proto::MapVolume {
+            volume: map.volume.clone(),
+            sdc: map.sdc.clone(),
+            access: map.access,
+            iops_limit: map.iops_limit.or(now.map(|now| now.iops_limit)).unwrap_or(0),
+            bandwidth_limit: map.bandwidth_limit.or(now.map(|now| now.bandwidth_limit)).unwrap_or(0),
+        }
+    }
+
+    fn client_of(&self, mapping: &Mapping) -> &str {
+        self.sdc(mapping.sdc).map_or("", |sdc| &sdc.name)
+    }
+
+    fn named_properties(&self, kind: EntityKind, name: &str) -> Result<Properties, Refusal> {
+        let of: Entity = self.entity(kind, name).ok_or_else(|| validate::not_found(kind.word(), name))?;
+        Ok(self.properties.get(of).cloned().unwrap_or(Properties { of, labels: BTreeMap::new(), read_only: false }))
+    }
+
+    fn put_properties(&mut self, row: Properties) -> Effect {
+        let of = row.of;
+        if row.labels.is_empty() && !row.read_only {
+            self.properties.remove(of);
+        } else {
+            self.properties.put(row);
+        }
+        done(of.id)
+    }
+}

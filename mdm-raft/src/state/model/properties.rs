@@ -1,0 +1,25 @@
+//! Labels and the access limit: what is kept about an object for its users, and is not part of the cluster map.
+
+use std::collections::BTreeMap;
+
+use pflex_proto::pb::EntityKind;
+
+/// An object of any kind.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Entity {
+    /// Its kind.
+    pub kind: EntityKind,
+    /// Its id within that kind.
+    pub id: u64,
+}
+
+/// The properties of one object. An object with no label and no access limit has no row.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Properties {
+    /// The object.
+    pub of: Entity,
+    /// No value is empty.
+    pub labels: BTreeMap<String, String>,
+    /// The volume can be mapped read-only and in no other way.
+    pub read_only: bool,
+}

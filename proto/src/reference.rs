@@ -1,0 +1,32 @@
+//! How a request names an object by its id: `id:7` in place of the name.
+//!
+//! Ids are never reused, so such a request cannot hit another object that has taken over a name. No name contains a colon.
+
+const PREFIX: &str = "id:";
+
+/// The text that stands for the object with this id.
+pub fn by_id(id: impl Into<u64>) -> String {
+    format!("{PREFIX}{}", id.into())
+}
+
+/// The id in a reference; none if the text is a name.
+pub fn id_of(reference: &str) -> Option<u64> {
+    reference.strip_prefix(PREFIX)?.parse().ok()
+}
+
+impl crate::pb::EntityKind {
+    /// The kind as messages and the command line write it.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Unspecified => "object",
+            Self::Domain => "domain",
+            Self::Pool => "pool",
+            Self::Sds => "sds",
+            Self::Device => "device",
+            Self::Sdc => "sdc",
+            Self::Volume => "volume",
+            Self::FaultSet => "fault-set",
+            Self::Schedule => "schedule",
+        }
+    }
+}

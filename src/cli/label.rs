@@ -1,0 +1,122 @@
+//! `pflex label`: small key-value notes on objects, for people and automation. The cluster decides nothing by them.
+
+use std::collections::BTreeMap;
+
+use clap::{Subcommand, ValueEnum};
+use pflex_proto::pb::{
+    EntityKind, ListPropertiesRequest, PropertiesRow, SetLabelsRequest, properties_client::PropertiesClient,
+};
+
+use super::{Target, Tool, view::ViewArgs};
+use crate::{
+    client::{Freshness, Session, ask, change},
+    error::Failure,
+    output::{Document, Record},
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(super) struct Args {
+    #[command(flatten)]
+    pub(super) target: Target,
+    #[command(subcommand)]
+    pub(super) verb: Verb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(super) enum Verb {
+    /// Add or change labels of an object; its other labels stay.
+    #[command(after_help = "Example:\n  pflex label set volume db owner=billing tier=gold")]
+    Set {
+        kind: Kind,
+        /// Its name, or id:N.
+        name: String,
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_label)]
+        labels: Vec<(String, String)>,
+    },
+    /// Take labels off an object.
+    #[command(after_help = "Example:\n  pflex label unset volume db tier")]
+    Unset {
+        kind: Kind,
+        /// Its name, or id:N.
+        name: String,
+        #[arg(required = true)]
+        keys: Vec<String>,
+    },
+    /// List the labels of all objects, of one kind, or of one object.
+    #[command(after_help = "Example:\n  pflex label list volume db")]
+    List {
+        kind: Option<Kind>,
+        name: Option<String>,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+}
+
+/// What can have labels.
+#[derive(ValueEnum, Clone, Copy, Debug)]
+pub(super) enum Kind {
+    Domain,
+    Pool,
+    FaultSet,
+    Sds,
+    Device,
+    Sdc,
+    Volume,
+    Schedule,
+}
+
+impl From<Kind> for EntityKind {
+    fn from(kind: Kind) -> Self {
+        match kind {
+            Kind::Domain => Self::Domain,
+            Kind::Pool => Self::Pool,
+            Kind::FaultSet => Self::FaultSet,
+            Kind::Sds => Self::Sds,
+            Kind::Device => Self::Device,
+            Kind::Sdc => Self::Sdc,
+            Kind::Volume => Self::Volume,
+            Kind::Schedule => Self::Schedule,
+        }
+    }
+}
+
+pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
+    let session = tool.session()?;
+    let (kind, name, labels): (EntityKind, _, _) = match verb {
+        Verb::Set { kind, name, labels } => (kind.into(), name, labels.into_iter().collect()),
+        Verb::Unset { kind, name, keys } => {
+            (kind.into(), name, keys.into_iter().map(|key| (key, String::new())).collect())
+        }
+        Verb::List { kind, name, view } => {
+            let (kind, name) = (kind.map(Into::into).unwrap_or_default(), name.unwrap_or_default());
+            return view.show(tool, async || list(&session, view.freshness(), kind, &name).await).await;
+        }
+    };
+    let what = format!("label {} {name}", kind.word());
+    let request = SetLabelsRequest { request: None, kind: kind.into(), name: name.clone(), labels };
+    change!(session, &what, PropertiesClient.set_labels(request))?;
+    tool.print(&list(&session, Freshness::Linearizable, kind, &name).await?)
+}
+
+async fn list(session: &Session, fresh: Freshness, kind: EntityKind, name: &str) -> Result<Document, Failure> {
+    let request = ListPropertiesRequest { stale: fresh.is_stale(), kind: kind.into(), name: name.to_owned() };
+    let reply = ask!(session, "list labels", fresh, PropertiesClient.list(request))?;
+    Ok(Document::List("labels", reply.rows.iter().flat_map(records).collect()))
+}
+
+fn records(row: &PropertiesRow) -> impl Iterator<Item = Record> {
+    row.labels.iter().collect::<BTreeMap<_, _>>().into_iter().map(|(key, value)| {
+        Record::new(key)
+            .column("kind", "KIND", row.kind().word())
+            .column("name", "NAME", &row.name)
+            .wide("id", "ID", row.id)
+            .column("key", "KEY", key)
+            .column("value", "VALUE", value)
+    })
+}
+
+fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').filter(|(_, value)| !value.is_empty()).ok_or("give KEY=VALUE")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
