@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/process.proto",
             "pflex/properties.proto",
             "pflex/refused.proto",
+            "pflex/snapshots.proto",
             "pflex/topology.proto",
             "pflex/vitals.proto",
             "pflex/work.proto",

@@ -26,7 +26,7 @@ use tonic::{Request, Status};
 
 use super::{Api, cluster};
 use crate::{
-    command::{Body, FIRST_VERSION, LAYERS_VERSION, proto},
+    command::{Body, FIRST_VERSION, LAYERS_VERSION, SNAPSHOTS_VERSION, proto},
     raft::{MdmNode, group::GroupStatus},
     state::State,
 };
@@ -226,6 +226,10 @@ impl Api {
     /// Refuses a command that a member of an older build would stop at. One that does not answer is down: should it be such a
     /// build, it will say what it needs when it starts.
     pub(super) async fn everyone_applies(&self, version: u32) -> Result<(), Status> {
+        // The first snapshot or schedule was of this version. Asking again would make every snapshot wait for a member that hangs.
+        if version <= SNAPSHOTS_VERSION && self.look(State::has_layers) {
+            return Ok(());
+        }
         match self.versions().await.into_iter().find(|(_, found)| found.is_some_and(|found| found < version)) {
             None => Ok(()),
             Some((old, _)) => {

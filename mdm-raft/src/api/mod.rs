@@ -30,6 +30,7 @@ mod recovery;
 mod refusals;
 mod refused;
 mod sessions;
+mod snapshots;
 mod switch;
 #[cfg(test)]
 mod tests;
@@ -51,9 +52,9 @@ use pflex_proto::{
         admin_server::AdminServer, cluster_server::ClusterServer, discovery_server::DiscoveryServer,
         insight_server::InsightServer, joining_server::JoiningServer, liveness_server::LivenessServer,
         placement_server::PlacementServer, properties_server::PropertiesServer, recovery_server::RecoveryServer,
-        refused_tokens_server::RefusedTokensServer, sessions_server::SessionsServer, tokens_server::TokensServer,
-        topology_server::TopologyServer, users_server::UsersServer, vitals_server::VitalsServer,
-        work_server::WorkServer,
+        refused_tokens_server::RefusedTokensServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
+        tokens_server::TokensServer, topology_server::TopologyServer, users_server::UsersServer,
+        vitals_server::VitalsServer, work_server::WorkServer,
     },
     roles,
 };
@@ -107,6 +108,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         VitalsServer: SMALL_BYTES,
         InsightServer: SMALL_BYTES,
         WorkServer: SMALL_BYTES,
+        SnapshotsServer: LIST_BYTES,
         RecoveryServer: LIST_BYTES,
         ClusterServer: SMALL_BYTES,
         UsersServer: SMALL_BYTES,

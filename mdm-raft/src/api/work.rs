@@ -130,7 +130,7 @@ fn rebuild_row(state: &State, job: &Job, now: LogTime, filling: Option<Resync>) 
 }
 
 fn snapshot_row(snapshot: &Volume) -> SnapshotRow {
-    let (volume, name) = snapshot.name.rsplit_once('@').unwrap_or((&snapshot.name, ""));
+    let (volume, name) = snapshot.name.rsplit_once('@').unwrap_or(("", &snapshot.name));
     SnapshotRow {
         id: snapshot.id.get(),
         volume: volume.to_owned(),

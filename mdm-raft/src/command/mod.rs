@@ -17,6 +17,8 @@ pub use references::PROPERTIES_VERSION;
 pub const COMMAND_VERSION: u32 = 8;
 /// From which version on volumes may have several layers.
 pub const LAYERS_VERSION: u32 = 7;
+/// From which version on users can ask for snapshots, restores and shrinking.
+pub const SNAPSHOTS_VERSION: u32 = 8;
 /// What binaries apply that do not say which version they know.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -55,6 +57,8 @@ impl Body {
             | Self::CreateJoinToken(_)
             | Self::DeleteJoinToken(_)
             | Self::Join(_) => 6,
+            Self::BeginCut(begin) if begin.options.is_some() => SNAPSHOTS_VERSION,
+            Self::SetPolicy(_) | Self::DeleteSnapshots(_) | Self::SetCopies(_) => SNAPSHOTS_VERSION,
             Self::BeginCut(_)
             | Self::RetryCut(_)
             | Self::EndCut(_)
@@ -62,7 +66,6 @@ impl Body {
             | Self::CloneSnapshot(_)
             | Self::ThawSnapshot(_)
             | Self::ProtectSnapshot(_)
-            | Self::SetPolicy(_)
             | Self::DeletePolicy(_)
             | Self::FollowPolicy(_)
             | Self::RunTick(_) => LAYERS_VERSION,

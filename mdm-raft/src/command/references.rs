@@ -13,7 +13,7 @@ pub const PROPERTIES_VERSION: u32 = 8;
 /// One list of fields for both kinds of borrow.
 macro_rules! references {
     ($body:expr, $($borrow:tt)+) => {{
-        use EntityKind::{Domain, FaultSet, Pool, Sdc, Volume};
+        use EntityKind::{Domain, FaultSet, Pool, Schedule, Sdc, Volume};
         // `Object` has the numbers of `EntityKind`.
         let kind = |raw: i32| EntityKind::try_from(raw).unwrap_or_default();
         match $body {
@@ -33,6 +33,18 @@ macro_rules! references {
             Body::MapVolumeIf(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
             Body::LimitMapping(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
             Body::UnmapVolume(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
+            Body::SetCopies(it) => vec![(Pool, $($borrow)+ it.pool)],
+            Body::BeginCut(it) => {
+                let volumes = ($($borrow)+ it.targets).into_iter().map(|target| $($borrow)+ target.volume);
+                let snapshot = ($($borrow)+ it.options).into_iter().map(|options| $($borrow)+ options.snapshot);
+                volumes.chain(snapshot).map(|name| (Volume, name)).collect()
+            }
+            Body::DeleteSnapshots(it) => ($($borrow)+ it.snapshots).into_iter().map(|name| (Volume, name)).collect(),
+            Body::ThawSnapshot(it) => vec![(Volume, $($borrow)+ it.snapshot)],
+            Body::ProtectSnapshot(it) => vec![(Volume, $($borrow)+ it.snapshot)],
+            Body::SetPolicy(it) => vec![(Schedule, $($borrow)+ it.name)],
+            Body::DeletePolicy(it) => vec![(Schedule, $($borrow)+ it.name)],
+            Body::FollowPolicy(it) => vec![(Volume, $($borrow)+ it.volume), (Schedule, $($borrow)+ it.policy)],
             _by_name_only => Vec::new(),
         }
     }};

@@ -365,8 +365,10 @@ impl State {
             if let (Some(before), Some(now)) = (before, now) {
                 let given_up = before.config.in_sync.iter().filter(|member| !now.replicas.contains(&member.device));
                 let come = now.config.in_sync.iter().filter(|member| before.config.member(member.device).is_none());
+                // A pool that is given fewer copies keeps as many in sync as it is to have.
+                let surplus = now.copies() < before.copies() && now.config.in_sync.len() == now.copies();
                 hold!(
-                    !holds_data(id) || given_up.count() <= come.count(),
+                    !holds_data(id) || surplus || given_up.count() <= come.count(),
                     "pg {id} gave up the place of a copy that was in sync"
                 );
                 // A copy that moved leaves when nothing is lost by it.

@@ -1,6 +1,7 @@
 //! What operators ask for. Each call makes one command; names are resolved when it is applied, so nothing can change in
 //! between.
 
+mod copies;
 mod lists;
 mod properties;
 mod revocation;
@@ -91,6 +92,10 @@ impl Admin for Api {
         let id = id as u32;
         let row = self.look(|state| state.pool(id.into()).map(convert::pool));
         Ok(Response::new(row.unwrap_or_else(|| pb::Pool { id, name, pg_count, ..pb::Pool::default() })))
+    }
+
+    async fn set_copies(&self, request: Request<pb::SetCopiesRequest>) -> Result<Response<pb::Pool>, Status> {
+        self.change_copies(request.into_inner()).await.map(Response::new)
     }
 
     async fn create_sds(&self, request: Request<pb::CreateSdsRequest>) -> Result<Response<pb::Sds>, Status> {

@@ -27,7 +27,11 @@ impl Api {
     }
 
     /// A command that answers with the id of the volume it changed.
-    pub(super) async fn change_volume(&self, request: Option<pb::RequestId>, body: Body) -> Result<pb::Volume, Status> {
+    pub(in crate::api) async fn change_volume(
+        &self,
+        request: Option<pb::RequestId>,
+        body: Body,
+    ) -> Result<pb::Volume, Status> {
         match self.propose_once(request, body).await? {
             (_, Answer::Done(done)) => Ok(self.volume_now(done.id, String::new())),
             _ => Err(error::odd_answer()),
@@ -69,7 +73,7 @@ impl Api {
     }
 
     /// The volume as it is here now; when it is gone again already (a late retry), what the caller knows anyway.
-    fn volume_now(&self, id: u64, name: String) -> pb::Volume {
+    pub(in crate::api) fn volume_now(&self, id: u64, name: String) -> pb::Volume {
         let row = self.look(|state| state.volume(VolumeId(id)).map(|row| convert::volume_in(state, row)));
         row.unwrap_or_else(|| pb::Volume { id, name, ..pb::Volume::default() })
     }

@@ -7,15 +7,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_proto::ids::{LayerId, PoolId, VolumeId, VtreeId};
+use pflex_proto::{
+    ids::{ByteCount, ByteOffset, ClientId, ClientSequence, LayerId, PoolId, VolumeId, VtreeId},
+    tree::Full,
+};
 
-use super::{Context, Effect, Refusal, audit::Deed, created, done, double::listed, validate};
+use super::{Context, Effect, Refusal, audit::Deed, created, done, double::listed, snapshot::protection, validate};
 use crate::{
-    command::{Answer, ErrorCode, proto},
+    command::{Answer, Command, ErrorCode, Outcome, proto},
     state::{
         State,
         limits::{MAX_CUT_VOLUMES, MAX_CUTS, MAX_SNAPSHOTS_PER_VOLUME},
-        model::{Cut, CutId, CutVolume, Pool, Purpose, Registration, Severity, Volume, VolumeTree},
+        model::{Cut, CutId, CutRequest, CutVolume, Pool, Purpose, Registration, Severity, Volume, VolumeTree},
     },
 };
 
@@ -33,10 +36,13 @@ impl Growing {
         over: Option<CutId>,
     ) -> Result<LayerId, Refusal> {
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.growing_tree(volume, over));
-        tree.layers.grow(below).map_err(|why| {
-            let what = format!("{why}; delete snapshots or clones that nobody needs");
-            Refusal::new(ErrorCode::Limit, format!("volume {}", volume.name), what)
-        })
+        tree.layers.grow(below).map_err(|why| tree_is_full(volume, why))
+    }
+
+    /// The volume no longer sees what lies below its head from `size` on.
+    pub(super) fn shrink(&mut self, state: &State, volume: &Volume, size: ByteCount) -> Result<(), Refusal> {
+        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.growing_tree(volume, None));
+        tree.layers.shrink(volume.head, ByteOffset(size.get())).map_err(|why| tree_is_full(volume, why))
     }
 
     /// They are so.
@@ -48,6 +54,9 @@ impl Growing {
 /// A cut as it will be if the command is not refused.
 pub(super) struct Beginning {
     purpose: Purpose,
+    request: CutRequest,
+    /// Snapshots are called NAME, not VOLUME@NAME.
+    plain_names: bool,
     growing: Growing,
     volumes: Vec<CutVolume>,
     /// Of the volumes, in their order.
@@ -57,13 +66,23 @@ pub(super) struct Beginning {
 
 impl Beginning {
     pub(super) fn new(purpose: Purpose) -> Self {
-        Self { purpose, growing: Growing::default(), volumes: Vec::new(), heads: Vec::new(), names: BTreeSet::new() }
+        Self {
+            purpose,
+            request: CutRequest::default(),
+            plain_names: false,
+            growing: Growing::default(),
+            volumes: Vec::new(),
+            heads: Vec::new(),
+            names: BTreeSet::new(),
+        }
     }
 
     /// Takes a volume in. `name` is that of its snapshot, without the volume's, or of its clone.
     pub(super) fn add(&mut self, state: &State, volume: &Volume, name: &str) -> Result<(), Refusal> {
         let name = match self.purpose {
-            Purpose::Snapshots | Purpose::Tick(_) => state.new_snapshot_name(volume, name)?,
+            Purpose::Snapshots if self.plain_names => state.new_volume_name(name)?,
+            Purpose::Snapshots | Purpose::Tick(_) | Purpose::Restore { .. } => state.new_snapshot_name(volume, name)?,
+            Purpose::Shrink { .. } => String::new(),
             Purpose::Clones => state.new_volume_name(name)?,
         };
         if self.names.contains(&name) {
@@ -82,29 +101,59 @@ impl Beginning {
 
     /// Refuses what would be too many volumes.
     pub(super) fn has_room(&self, state: &State) -> Result<(), Refusal> {
-        let volumes = self.volumes.iter().filter_map(|one| state.volumes.get(one.volume));
-        state.room_for_copies(volumes, self.purpose == Purpose::Clones)
+        let volumes =
+            self.volumes.iter().filter(|one| !one.name.is_empty()).filter_map(|one| state.volumes.get(one.volume));
+        state.room_for_copies(volumes, self.purpose == Purpose::Clones || self.request.writable)
     }
 }
 
 impl State {
-    pub(super) fn begin_cut(&mut self, context: Context, begin: &proto::BeginCut) -> Effect {
-        let purpose = match begin.purpose() {
-            proto::CutPurpose::Snapshots => Purpose::Snapshots,
-            proto::CutPurpose::Clones => Purpose::Clones,
-            proto::CutPurpose::Unspecified => {
+    pub(super) fn begin_cut(&mut self, context: Context, command: &Command, begin: &proto::BeginCut) -> Effect {
+        if let Some(clone) = self.clone_without_cut(begin) {
+            self.clone_snapshot(context, &clone)?;
+            return Ok(Answer::CutEnded(proto::CutEnded { volume_ids: vec![self.counters().volume.get()] }));
+        }
+        self.may_begin_cuts()?;
+        let options = begin.options.clone().unwrap_or_default();
+        let mut beginning = match (begin.purpose(), begin.targets.as_slice()) {
+            (proto::CutPurpose::Snapshots, targets) => self.with_targets(snapshots(context, &options)?, targets)?,
+            (proto::CutPurpose::Clones, targets) => self.with_targets(Beginning::new(Purpose::Clones), targets)?,
+            (proto::CutPurpose::Restore, [target]) => self.begin_restore(target, &options)?,
+            (proto::CutPurpose::Shrink, [target]) => self.begin_shrink(target, &options)?,
+            (proto::CutPurpose::Restore | proto::CutPurpose::Shrink, _) => {
+                return Err(validate::invalid("volume", "one volume at a time is restored or shrunk"));
+            }
+            (proto::CutPurpose::Unspecified, _) => {
                 return Err(validate::invalid("snapshot", format!("{} is no purpose of a cut", begin.purpose)));
             }
         };
-        if begin.targets.is_empty() {
+        beginning.has_room(self)?;
+        if begin.options.is_some() && command.client_id != 0 {
+            beginning.request.by = Some((ClientId(command.client_id), ClientSequence(command.client_sequence)));
+        }
+        created(self.begin(context, beginning).0, false)
+    }
+
+    /// A read-only source needs no cut. That is decided here, because a retry must be the same command whatever has changed.
+    fn clone_without_cut(&self, begin: &proto::BeginCut) -> Option<proto::CloneSnapshot> {
+        let (proto::CutPurpose::Clones, [target], Some(_)) =
+            (begin.purpose(), begin.targets.as_slice(), &begin.options)
+        else {
+            return None;
+        };
+        let source = self.volume_by_name(&target.volume).filter(|source| source.frozen)?;
+        Some(proto::CloneSnapshot { snapshot: source.name.clone(), name: target.name.clone() })
+    }
+
+    fn with_targets(&self, mut beginning: Beginning, targets: &[proto::CutTarget]) -> Result<Beginning, Refusal> {
+        if targets.is_empty() {
             return Err(validate::invalid("snapshot", "no volume is named"));
         }
-        if begin.targets.len() > MAX_CUT_VOLUMES {
+        if targets.len() > MAX_CUT_VOLUMES {
             return Err(validate::limit("snapshot", MAX_CUT_VOLUMES, "volumes at one moment"));
         }
-        self.may_begin_cuts()?;
-        let (mut beginning, mut named) = (Beginning::new(purpose), BTreeSet::new());
-        for target in &begin.targets {
+        let mut named = BTreeSet::new();
+        for target in targets {
             let volume = self.named_volume(&target.volume)?;
             if !named.insert(volume.id) {
                 let what = "it is named twice; there is one snapshot of a moment";
@@ -112,8 +161,7 @@ impl State {
             }
             beginning.add(self, volume, &target.name)?;
         }
-        beginning.has_room(self)?;
-        created(self.begin(context, beginning).0, false)
+        Ok(beginning)
     }
 
     /// Refuses every cut while nobody knows who has what, or too many are open.
@@ -127,7 +175,7 @@ impl State {
     /// Its volumes write new layers from the moment that their servers agree on.
     pub(super) fn begin(&mut self, context: Context, beginning: Beginning) -> CutId {
         let id = self.next_cut();
-        let Beginning { purpose, growing, volumes, heads, .. } = beginning;
+        let Beginning { purpose, request, growing, volumes, heads, .. } = beginning;
         growing.finish(self);
         for (one, head) in volumes.iter().zip(heads) {
             self.volumes.update(one.volume, |volume| {
@@ -136,7 +184,7 @@ impl State {
             });
         }
         let (since, begun) = (context.revision, context.log_time);
-        self.cuts.put(Cut { id, purpose, attempt: 1, since, void: None, begun, volumes });
+        self.cuts.put(Cut { id, purpose, request, attempt: 1, since, void: None, begun, volumes });
         id
     }
 
@@ -149,14 +197,24 @@ impl State {
     }
 
     pub(super) fn begin_cut_deed(&self, begin: &proto::BeginCut) -> Deed {
-        let what = match begin.purpose() {
-            proto::CutPurpose::Clones => "a clone of it is being made",
-            proto::CutPurpose::Snapshots | proto::CutPurpose::Unspecified => "a snapshot of it is being taken",
+        if let Some(clone) = self.clone_without_cut(begin) {
+            return Self::clone_snapshot_deed(&clone);
+        }
+        let deed = |cut: &Cut, one: &CutVolume| {
+            let what = match cut.purpose {
+                Purpose::Clones => format!("a clone of it is being made: {}", one.name),
+                Purpose::Snapshots | Purpose::Tick(_) => format!("a snapshot of it is being taken: {}", one.name),
+                Purpose::Restore { snapshot } => format!("is being restored from {}", self.name_of_volume(snapshot)),
+                Purpose::Shrink { size, .. } => format!("is being shrunk to {size} bytes"),
+            };
+            Deed::new("volume.cut", format!("volume {}", self.name_of_volume(one.volume)), what)
         };
-        let deed = |target: &proto::CutTarget| {
-            Deed::new("volume.cut", format!("volume {}", target.volume), format!("{what}: {}", target.name))
-        };
-        several("volume.cut", begin.targets.iter().map(deed).collect())
+        let begun = self.cuts.changes().filter_map(|(.., now)| now);
+        several("volume.cut", begun.flat_map(|cut| cut.volumes.iter().map(|one| deed(cut, one))).collect())
+    }
+
+    pub(super) fn name_of_volume(&self, id: VolumeId) -> &str {
+        self.volumes.get(id).map_or("", |volume| volume.name.as_str())
     }
 
     /// The next attempt. What the one before closed in vain counts as what this one closes.
@@ -184,11 +242,18 @@ impl State {
             return Err(Refusal::new(ErrorCode::Precondition, cut_object(cut.id), what));
         }
         let (mut growing, mut made) = (Growing::default(), Vec::with_capacity(cut.volumes.len()));
+        let reshaped = self.reshaped(&cut, &mut growing)?;
+        let protect_for_ms = Some(cut.request.protect_for_ms).filter(|ms| *ms != 0);
+        let protected = protect_for_ms.map(|ms| protection(context, "snapshot", ms)).transpose()?;
         let mut counters = self.counters();
         for one in &cut.volumes {
             let Some(volume) = self.volumes.get(one.volume) else { continue };
             let (head, frozen, tick) = match cut.purpose {
-                Purpose::Snapshots => (one.from, true, None),
+                Purpose::Snapshots if cut.request.writable => {
+                    (growing.grow(self, volume, one.from, None)?, false, None)
+                }
+                Purpose::Snapshots | Purpose::Restore { .. } => (one.from, true, None),
+                Purpose::Shrink { .. } => continue,
                 Purpose::Tick(tick) => (one.from, true, Some(tick)),
                 Purpose::Clones => (growing.grow(self, volume, one.from, None)?, false, None),
             };
@@ -197,7 +262,8 @@ impl State {
                 id: counters.volume,
                 name: one.name.clone(),
                 frozen,
-                of: frozen.then_some(volume.id),
+                of: (cut.purpose != Purpose::Clones).then_some(volume.id),
+                protected,
                 taken: Some(cut.id),
                 tick,
                 ..volume.copied(head, context.wall_time_ms)
@@ -205,20 +271,25 @@ impl State {
         }
         growing.finish(self);
         self.take_id(|all| *all = counters);
-        self.close_cut(&cut);
+        let volume_ids = made.iter().chain(&reshaped).map(|volume| volume.id.get()).collect();
+        let answer = Answer::CutEnded(proto::CutEnded { volume_ids });
+        reshaped.into_iter().for_each(|volume| self.volumes.put(volume));
+        self.close_cut(context, &cut, answer.clone());
         if let Purpose::Tick(tick) = cut.purpose {
             let volumes: Vec<VolumeId> = cut.volumes.iter().map(|one| one.volume).collect();
             self.let_surplus_go(context, tick, &volumes);
         }
-        let volume_ids = made.iter().map(|volume| volume.id.get()).collect();
         made.into_iter().for_each(|volume| self.volumes.put(volume));
-        Ok(Answer::CutEnded(proto::CutEnded { volume_ids }))
+        Ok(answer)
     }
 
     pub(super) fn end_cut_deed(&self) -> Deed {
+        if let Some(deed) = self.cuts.changes().find_map(|(_, before, _)| self.reshaped_deed(before?)) {
+            return deed;
+        }
         let made = self.volumes.changes().filter(|(_, before, _)| before.is_none()).filter_map(|(.., now)| now);
         let deed = |volume: &Volume| {
-            let (kind, what) = match volume.frozen {
+            let (kind, what) = match volume.of.is_some() {
                 true => ("snapshot.create", "taken"),
                 false => ("volume.clone", "made"),
             };
@@ -231,9 +302,12 @@ impl State {
     }
 
     /// Nothing comes of it. Its volumes go on with the heads that they have.
-    pub(super) fn abandon_cut(&mut self, abandon: &proto::AbandonCut) -> Effect {
+    pub(super) fn abandon_cut(&mut self, context: Context, abandon: &proto::AbandonCut) -> Effect {
         let cut = self.open_cut(abandon.cut_id)?.clone();
-        self.close_cut(&cut);
+        let volume = cut.volumes.first().map_or("", |one| self.name_of_volume(one.volume));
+        let what = format!("nothing was changed: {}", abandon.why);
+        let refusal = Refusal::new(ErrorCode::Precondition, format!("volume {volume}"), what);
+        self.close_cut(context, &cut, refusal.into_answer());
         done(cut.id.0)
     }
 
@@ -241,13 +315,22 @@ impl State {
         let cut = self.cuts.changes().find_map(|(_, before, _)| before);
         let deed = |one: &CutVolume| {
             let volume = self.volumes.get(one.volume).map_or("", |volume| volume.name.as_str());
-            let what = format!("{} was not made: {}", one.name, abandon.why);
+            let what = match cut.map(|cut| cut.purpose) {
+                Some(Purpose::Restore { .. }) => format!("was not restored: {}", abandon.why),
+                Some(Purpose::Shrink { .. }) => format!("was not shrunk: {}", abandon.why),
+                Some(Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_)) | None => {
+                    format!("{} was not made: {}", one.name, abandon.why)
+                }
+            };
             Deed::new("snapshot.fail", format!("volume {volume}"), what).severe(Severity::Warning)
         };
         several("snapshot.fail", cut.iter().flat_map(|cut| &cut.volumes).map(deed).collect())
     }
 
-    fn close_cut(&mut self, cut: &Cut) {
+    fn close_cut(&mut self, context: Context, cut: &Cut, answer: Answer) {
+        if let Some(request) = cut.request.by {
+            self.replace_outcome(request, Outcome::of(context.revision, answer));
+        }
         cut.volumes.iter().for_each(|one| self.volumes.update(one.volume, |volume| volume.cut = None));
         self.cuts.remove(cut.id);
     }
@@ -275,7 +358,9 @@ impl State {
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         self.not_being_cut(volume)?;
-        if purpose != Purpose::Clones && self.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME {
+        if !matches!(purpose, Purpose::Clones | Purpose::Shrink { .. })
+            && self.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME
+        {
             return Err(validate::limit(object, MAX_SNAPSHOTS_PER_VOLUME, "snapshots of one volume"));
         }
         self.follows_layers(volume.pool)
@@ -283,6 +368,10 @@ impl State {
 
     /// Refuses what would disturb the cut that a volume is in.
     pub(super) fn not_being_cut(&self, volume: &Volume) -> Result<(), Refusal> {
+        if self.cuts.values().any(|cut| cut.purpose == Purpose::Restore { snapshot: volume.id }) {
+            let what = "a volume is being restored from it; try again when that is over";
+            return Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what));
+        }
         let Some(cut) = volume.cut else { return Ok(()) };
         let what = format!("a snapshot or clone of it is being made (cut {cut}); try again when that is over");
         Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
@@ -312,6 +401,19 @@ impl State {
     }
 }
 
+/// A cut for snapshots with these options, without volumes yet.
+fn snapshots(context: Context, options: &proto::CutOptions) -> Result<Beginning, Refusal> {
+    let proto::CutOptions { writable, protect_for_ms, plain_names, .. } = *options;
+    if protect_for_ms != 0 {
+        protection(context, "snapshot", protect_for_ms)?;
+        if writable {
+            return Err(validate::invalid("snapshot", "it is either writable or protected"));
+        }
+    }
+    let request = CutRequest { by: None, writable, protect_for_ms };
+    Ok(Beginning { request, plain_names, ..Beginning::new(Purpose::Snapshots) })
+}
+
 /// The refusal of a server that would write over the snapshots of a pool.
 pub(super) fn does_not_follow_layers(sds: &str, pool: &Pool) -> Refusal {
     let what =
@@ -319,11 +421,16 @@ pub(super) fn does_not_follow_layers(sds: &str, pool: &Pool) -> Refusal {
     Refusal::new(ErrorCode::Precondition, format!("sds {sds}"), what)
 }
 
+fn tree_is_full(volume: &Volume, why: Full) -> Refusal {
+    let what = format!("{why}; delete snapshots or clones that nobody needs");
+    Refusal::new(ErrorCode::Limit, format!("volume {}", volume.name), what)
+}
+
 fn cut_object(id: CutId) -> String {
     format!("cut {id}")
 }
 
 /// One deed as itself, several as one.
-fn several(kind: &'static str, mut deeds: Vec<Deed>) -> Deed {
+pub(super) fn several(kind: &'static str, mut deeds: Vec<Deed>) -> Deed {
     if deeds.len() == 1 { deeds.remove(0) } else { Deed::of_several(kind, deeds) }
 }

@@ -3,6 +3,7 @@
 mod audit;
 mod bad_token;
 mod cluster;
+mod copies;
 mod cut;
 mod device;
 mod double;
@@ -26,6 +27,7 @@ mod recovery;
 mod refused;
 mod register;
 mod rename;
+mod reshape;
 mod scrub;
 mod secret;
 mod session;
@@ -220,10 +222,12 @@ impl State {
                 let what = "this command is of a build that took no snapshots; `BeginCut` takes them";
                 Err(Refusal::new(ErrorCode::Invalid, "snapshot", what))
             }
-            Body::BeginCut(begin) => self.begin_cut(context, begin),
+            Body::BeginCut(begin) => self.begin_cut(context, command, begin),
+            Body::DeleteSnapshots(delete) => self.delete_snapshots(context, delete),
+            Body::SetCopies(set) => self.set_copies(set),
             Body::RetryCut(retry) => self.retry_cut(context, retry),
             Body::EndCut(end) => self.end_cut(context, end),
-            Body::AbandonCut(abandon) => self.abandon_cut(abandon),
+            Body::AbandonCut(abandon) => self.abandon_cut(context, abandon),
             Body::CloneSnapshot(clone) => self.clone_snapshot(context, clone),
             Body::ThawSnapshot(thaw) => self.thaw_snapshot(thaw),
             Body::ProtectSnapshot(protect) => self.protect_snapshot(context, protect),

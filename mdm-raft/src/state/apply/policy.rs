@@ -3,7 +3,7 @@
 //! A tick is one command, which notes it and begins its cut, so it happens once whoever leads. What is too many goes
 //! with the `EndCut` of the new snapshots, never before.
 
-use pflex_proto::ids::VolumeId;
+use pflex_proto::{ids::VolumeId, reference};
 
 use super::{
     Context, Effect, Refusal,
@@ -23,6 +23,8 @@ use crate::{
     },
 };
 
+/// Leaves room in the name of a snapshot for a dot and the minute.
+const MAX_POLICY_NAME_BYTES: usize = 48;
 /// A year.
 const MAX_EVERY_MINUTES: u32 = 366 * 24 * 60;
 
@@ -38,7 +40,7 @@ impl State {
     }
 
     fn named_policy(&self, name: &str) -> Result<&Policy, Refusal> {
-        self.policy_by_name(name).ok_or_else(|| validate::not_found("policy", name))
+        self.policy_by_name(name).ok_or_else(|| validate::not_found("schedule", name))
     }
 
     fn followers(&self, policy: PolicyId) -> impl Iterator<Item = &Volume> {
@@ -47,8 +49,18 @@ impl State {
 
     /// Makes a policy, or changes the one of this name. It begins with the next tick that comes.
     pub(super) fn set_policy(&mut self, context: Context, set: &proto::SetPolicy) -> Effect {
-        let name = validate::name("policy", &set.name)?;
-        let object = format!("policy {name}");
+        let name = match self.policy_by_name(&set.name) {
+            Some(policy) if set.must_be_new => return Err(validate::exists("schedule", &policy.name)),
+            Some(policy) => policy.name.clone(),
+            None if reference::id_of(&set.name).is_some() => return Err(validate::not_found("schedule", &set.name)),
+            None => validate::name("schedule", &set.name)?,
+        };
+        let object = format!("schedule {name}");
+        if name.len() > MAX_POLICY_NAME_BYTES {
+            let what =
+                format!("its name has at most {MAX_POLICY_NAME_BYTES} bytes, because its snapshots are called NAME.N");
+            return Err(validate::invalid(object, what));
+        }
         if set.every_minutes == 0 || set.every_minutes > MAX_EVERY_MINUTES {
             let what = format!("every {} minutes; give 1 to {MAX_EVERY_MINUTES}", set.every_minutes);
             return Err(validate::invalid(object, what));
@@ -208,7 +220,7 @@ impl State {
 
     fn is_free_to_go(&self, context: Context, snapshot: &Volume) -> bool {
         snapshot.frozen
-            && snapshot.cut.is_none()
+            && self.not_being_cut(snapshot).is_ok()
             && self.mappings_of(snapshot.id).next().is_none()
             && self.not_protected(context, snapshot).is_ok()
     }

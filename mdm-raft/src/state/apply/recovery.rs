@@ -365,9 +365,11 @@ impl State {
         let replicas = if self.may_hold(id.pool, &choice.newest, copies) {
             choice.newest.replicas.clone()
         } else {
-            let known = Some(&choice.newest).filter(|known| known.replicas.len() > copies);
+            let known = Some(&choice.newest).filter(|known| known.replicas.len() != copies);
+            // The pool was given fewer copies after the backup: the backup's places make up the number again.
+            let more = pg.replicas.iter().copied().filter(|_| choice.newest.replicas.len() < copies);
             known
-                .map(|known| self.apart(id.pool, devices_first(&known.in_sync, &known.replicas)))
+                .map(|known| self.apart(id.pool, devices_first(&known.in_sync, &known.replicas).chain(more)))
                 .map(|apart| apart.into_iter().take(copies).collect::<Vec<_>>())
                 .filter(|apart| apart.len() == copies)
                 .unwrap_or_else(|| match pg.leaving {

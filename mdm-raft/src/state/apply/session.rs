@@ -82,6 +82,21 @@ impl State {
         Ok(None)
     }
 
+    /// What a retry of this request would be answered now.
+    pub fn kept_outcome(&self, client: ClientId, sequence: ClientSequence) -> Option<&Outcome> {
+        self.outcomes.get((client, sequence)).map(|kept| &kept.outcome)
+    }
+
+    /// What a request began has ended: retries get this from now on, if the client may still ask.
+    pub(super) fn replace_outcome(&mut self, request: (ClientId, ClientSequence), outcome: Outcome) {
+        let Some(before) = self.outcomes.get(request).cloned() else { return };
+        let lighter = before.weight();
+        let kept = KeptOutcome { outcome, ..before };
+        self.sessions
+            .update(kept.client, |session| session.kept = session.kept.saturating_sub(lighter) + kept.weight());
+        self.outcomes.put(kept);
+    }
+
     /// Moves a session's clock and low-water mark, and drops the outcomes below it.
     fn touch_session(&mut self, context: Context, client: ClientId, low_water: ClientSequence) {
         let answered: Vec<_> = self

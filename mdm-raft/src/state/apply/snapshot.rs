@@ -4,17 +4,23 @@
 //! A snapshot is a volume called `VOLUME@NAME`. As long as one is there, nobody else gets the name of its volume, or
 //! `VOLUME@monday` would be another one's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{ByteCount, LayerId, PoolId, VolumeEpoch, VolumeId, VtreeId};
 
-use super::{Context, Effect, Refusal, audit::Deed, created, cut::Growing, done, validate};
+use super::{
+    Context, Effect, Refusal,
+    audit::Deed,
+    created,
+    cut::{Growing, several},
+    done, validate,
+};
 use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
         limits::{MAX_PROTECTED_MS, MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_VOLUMES},
-        model::{Protection, Volume},
+        model::{CutId, Protection, Volume},
     },
 };
 
@@ -73,6 +79,7 @@ impl State {
         }
         let object = format!("volume {}", snapshot.name);
         self.not_recovering(&object)?;
+        self.not_being_cut(&snapshot)?;
         if snapshot.protected.is_some() {
             let what = "it is protected, and stays as it is; make a clone of it to write";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
@@ -102,12 +109,7 @@ impl State {
             let what = "it can be written, so there is nothing to protect; take a snapshot of it";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
-        if protect.for_ms == 0 || protect.for_ms > MAX_PROTECTED_MS {
-            let what = format!("{} ms; a snapshot can be protected for 1 to {MAX_PROTECTED_MS} ms", protect.for_ms);
-            return Err(validate::invalid(object, what));
-        }
-        let until = context.log_time.get().saturating_add(protect.for_ms).into();
-        let until_wall_ms = context.wall_time_ms.saturating_add(protect.for_ms);
+        let Protection { until, until_wall_ms } = protection(context, &object, protect.for_ms)?;
         self.volumes.update(id, |volume| {
             let longest = |before: Protection| Protection {
                 until: before.until.max(until),
@@ -135,8 +137,36 @@ impl State {
         Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 
-    fn named_snapshot(&self, name: &str) -> Result<&Volume, Refusal> {
-        let volume = self.named_volume(name)?;
+    /// All of them, or none.
+    pub(super) fn delete_snapshots(&mut self, context: Context, delete: &proto::DeleteSnapshots) -> Effect {
+        let mut snapshots: Vec<&Volume> = Vec::new();
+        if delete.cut_id != 0 {
+            snapshots.extend(self.all_snapshots().filter(|snapshot| snapshot.taken == Some(CutId(delete.cut_id))));
+            if snapshots.is_empty() {
+                return Err(Refusal::new(
+                    ErrorCode::NotFound,
+                    format!("group {}", delete.cut_id),
+                    "it has no snapshots",
+                ));
+            }
+        }
+        for name in &delete.snapshots {
+            snapshots.push(self.named_snapshot(name)?);
+        }
+        snapshots.iter().try_for_each(|snapshot| self.may_be_deleted(context, snapshot))?;
+        let ids: BTreeSet<VolumeId> = snapshots.iter().map(|snapshot| snapshot.id).collect();
+        ids.iter().for_each(|id| drop(self.volumes.remove(*id)));
+        done(ids.len() as u64)
+    }
+
+    pub(super) fn delete_snapshots_deed(&self) -> Deed {
+        let gone = self.volumes.changes().filter_map(|(_, before, _)| before);
+        let deed = |snapshot: &Volume| Deed::new("snapshot.delete", format!("volume {}", snapshot.name), "deleted");
+        several("snapshot.delete", gone.map(deed).collect())
+    }
+
+    pub(super) fn named_snapshot(&self, name: &str) -> Result<&Volume, Refusal> {
+        let volume = self.volume_by_name(name).ok_or_else(|| validate::not_found("snapshot", name))?;
         if volume.of.is_some() {
             return Ok(volume);
         }
@@ -243,6 +273,16 @@ impl State {
         }
         done(id.get())
     }
+}
+
+/// A protection that begins now.
+pub(super) fn protection(context: Context, object: &str, for_ms: u64) -> Result<Protection, Refusal> {
+    if for_ms == 0 || for_ms > MAX_PROTECTED_MS {
+        let what = format!("{for_ms} ms; a snapshot can be protected for 1 to {MAX_PROTECTED_MS} ms");
+        return Err(validate::invalid(object, what));
+    }
+    let until = context.log_time.get().saturating_add(for_ms).into();
+    Ok(Protection { until, until_wall_ms: context.wall_time_ms.saturating_add(for_ms) })
 }
 
 /// `VOLUME@NAME`, checked.

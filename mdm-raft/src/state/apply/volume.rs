@@ -97,7 +97,7 @@ impl State {
         Err(Refusal::new(ErrorCode::NoCapacity, object, what))
     }
 
-    /// Only grows: shrinking would need the copies to free what is cut off before it could grow again (S16).
+    /// Only grows: shrinking takes a cut (S16).
     pub(super) fn resize_volume(&mut self, resize: &proto::ResizeVolume) -> Effect {
         let volume = self.named_volume(&resize.name)?;
         let (id, old) = (volume.id, volume.size);
@@ -271,6 +271,13 @@ impl State {
     pub(super) fn delete_volume(&mut self, context: Context, name: &str) -> Effect {
         let volume = self.named_volume(name)?;
         let id = volume.id;
+        self.may_be_deleted(context, volume)?;
+        self.volumes.remove(id);
+        done(id.get())
+    }
+
+    pub(super) fn may_be_deleted(&self, context: Context, volume: &Volume) -> Result<(), Refusal> {
+        let (id, name) = (volume.id, &volume.name);
         self.not_being_cut(volume)?;
         self.not_protected(context, volume)?;
         if let Some(mapping) = self.mappings_of(id).next() {
@@ -278,12 +285,11 @@ impl State {
             let what = format!("it is mapped to sdc {sdc}; unmap it first");
             return Err(Refusal::new(ErrorCode::InUse, format!("volume {name}"), what));
         }
-        self.volumes.remove(id);
-        done(id.get())
+        Ok(())
     }
 }
 
-fn volume_size(object: &str, bytes: u64) -> Result<ByteCount, Refusal> {
+pub(super) fn volume_size(object: &str, bytes: u64) -> Result<ByteCount, Refusal> {
     let block = u64::from(BLOCK_SIZE);
     if bytes == 0 {
         return Err(validate::invalid(object, format!("a size of 0; give a multiple of {block} bytes")));

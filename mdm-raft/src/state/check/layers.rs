@@ -10,7 +10,7 @@ use pflex_proto::{
 use crate::state::{
     State,
     limits::{MAX_CUTS, MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
-    model::{Registration, Volume, VolumeTree},
+    model::{Purpose, Registration, Volume, VolumeTree},
 };
 
 impl State {
@@ -79,7 +79,7 @@ impl State {
                 let stands = tree.and_then(|tree| tree.live.iter().find(|node| node.layer == volume.head));
                 let stands = stands.is_some_and(|node| node.below == Some(one.from));
                 hold!(stands, "volume {} does not stand on what cut {id} closes", volume.name);
-                hold!(names.insert(&one.name), "two cuts make a volume {}", one.name);
+                hold!(one.name.is_empty() || names.insert(&one.name), "two cuts make a volume {}", one.name);
                 hold!(self.volume_by_name(&one.name).is_none(), "cut {id} makes a volume {}, which is there", one.name);
             }
         }
@@ -109,6 +109,7 @@ impl State {
                 else {
                     continue;
                 };
+                let head = self.restored_from(volume.id).map_or(head, |snapshot| snapshot.head);
                 let (was, is) = (before.view(head), now.layers.view(volume.head));
                 let sees = |layer: &&LayerId| was.sees(**layer, ByteOffset(0)) != is.sees(**layer, ByteOffset(0));
                 let other = known.iter().find(sees);
@@ -122,6 +123,14 @@ impl State {
             hold!(!moved, "snapshot {id} is not what it was");
         }
         self.check_attempts()
+    }
+
+    /// The snapshot whose content the running apply gave a volume.
+    fn restored_from(&self, volume: VolumeId) -> Option<&Volume> {
+        let mut ended = self.cuts.changes().filter(|(.., now)| now.is_none()).filter_map(|(_, before, _)| before);
+        let cut = ended.find(|cut| cut.closes(volume).is_some())?;
+        let Purpose::Restore { snapshot } = cut.purpose else { return None };
+        self.volumes.get(snapshot).filter(|_| self.volumes.values().any(|safety| safety.taken == Some(cut.id)))
     }
 
     /// L4: no attempt outlives a primary that took part in it, and nothing comes of one that is void.

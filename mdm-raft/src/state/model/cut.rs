@@ -6,7 +6,7 @@
 use std::fmt;
 
 use pflex_proto::{
-    ids::{LayerId, LogTime, PoolId, Revision, VolumeId, VtreeId},
+    ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, Revision, VolumeId, VtreeId},
     tree::Tree,
 };
 
@@ -44,6 +44,29 @@ pub enum Purpose {
     Clones,
     /// Snapshots that a policy takes, and lets go when there are newer ones.
     Tick(Tick),
+    /// A safety snapshot, while the volume gets the content of another one. Nobody reads or writes it meanwhile (L15).
+    Restore {
+        /// Whose content it gets.
+        snapshot: VolumeId,
+    },
+    /// Nothing: the volume no longer sees what it had beyond its new end (S16).
+    Shrink {
+        /// Its new size.
+        size: ByteCount,
+        /// Also if there is data beyond.
+        discard_data: bool,
+    },
+}
+
+/// Who asked for a cut, and how its snapshots are to be.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CutRequest {
+    /// The end of the cut becomes the kept outcome of this request (S17), so every leader answers a retry alike.
+    pub by: Option<(ClientId, ClientSequence)>,
+    /// The snapshots can be written.
+    pub writable: bool,
+    /// The snapshots cannot be deleted for so long; 0: they can.
+    pub protect_for_ms: u64,
 }
 
 /// Volumes on their way to new layers, all at one moment (L3).
@@ -53,6 +76,8 @@ pub struct Cut {
     pub id: CutId,
     /// What it is for.
     pub purpose: Purpose,
+    /// Who waits for it.
+    pub request: CutRequest,
     /// From 1.
     pub attempt: u32,
     /// The command that began the attempt: a server takes part once the map of then is in force there (L2).
@@ -72,7 +97,7 @@ pub struct CutVolume {
     pub volume: VolumeId,
     /// What it wrote before this attempt, which closes it. The cut has this layer as a volume would: nothing joins it.
     pub from: LayerId,
-    /// What the volume is called that is made of it.
+    /// What the volume is called that is made of it; empty: none is made.
     pub name: String,
 }
 

@@ -27,7 +27,7 @@ pub use bad_token::{BadSource, BadTokens, Flaws};
 pub use cluster::{
     Cluster, Component, Counters, EvictionHold, Kind, MdmStores, Node, NodeMetadata, Position, Secret, SecretRow,
 };
-pub use cut::{Cut, CutId, CutVolume, OpenCut, Purpose, VolumeTree};
+pub use cut::{Cut, CutId, CutRequest, CutVolume, OpenCut, Purpose, VolumeTree};
 pub use event::{Event, EventPart, Severity, Told};
 pub use health::{Health, LOSS_WINDOWS_MS, Losses, MAX_LOSSES_KEPT, Status, Unreached, clock_words};
 pub use job::{Job, JobId, JobKind, JobState, Moment};

@@ -3,7 +3,7 @@
 //! snapshots of volumes.
 
 use pflex_proto::{
-    ids::{LayerId, LogTime, PoolId, Revision, VolumeId, VtreeId},
+    ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, Revision, VolumeId, VtreeId},
     pb,
     tree::Tree,
 };
@@ -17,7 +17,7 @@ use super::{
 };
 
 use crate::state::{
-    model::{Cut, CutId, CutVolume, KnownTree, Minute, Policy, PolicyId, Purpose, Tick, VolumeTree},
+    model::{Cut, CutId, CutRequest, CutVolume, KnownTree, Minute, Policy, PolicyId, Purpose, Tick, VolumeTree},
     table::Table,
 };
 
@@ -137,21 +137,26 @@ impl Row for Cut {
             from: one.from.get(),
             name: one.name.clone(),
         };
+        let row = |purpose| proto::Cut { purpose, ..proto::Cut::default() };
+        let purpose = match self.purpose {
+            Purpose::Snapshots => row(1),
+            Purpose::Clones => row(2),
+            Purpose::Tick(tick) => proto::Cut { tick: Some(tick_row(tick)), ..row(3) },
+            Purpose::Restore { snapshot } => proto::Cut { snapshot: snapshot.get(), ..row(20) },
+            Purpose::Shrink { size, discard_data } => proto::Cut { size_bytes: size.get(), discard_data, ..row(21) },
+        };
+        let (client, sequence) = self.request.by.unwrap_or_default();
         seal(&proto::Cut {
-            purpose: match self.purpose {
-                Purpose::Snapshots => 1,
-                Purpose::Clones => 2,
-                Purpose::Tick(_) => 3,
-            },
-            tick: match self.purpose {
-                Purpose::Tick(tick) => Some(tick_row(tick)),
-                Purpose::Snapshots | Purpose::Clones => None,
-            },
+            client: client.get(),
+            sequence: sequence.get(),
+            writable: self.request.writable,
+            protect_for_ms: self.request.protect_for_ms,
             attempt: self.attempt,
             since: self.since.get(),
             void: self.void.clone().unwrap_or_default(),
             begun_log_ms: self.begun.get(),
             volumes: self.volumes.iter().map(volume).collect(),
+            ..purpose
         })
     }
 
@@ -165,7 +170,14 @@ impl Row for Cut {
                 (1, _) => Purpose::Snapshots,
                 (2, _) => Purpose::Clones,
                 (3, Some(tick)) => Purpose::Tick(tick_of(tick)),
+                (20, _) => Purpose::Restore { snapshot: VolumeId(row.snapshot) },
+                (21, _) => Purpose::Shrink { size: ByteCount(row.size_bytes), discard_data: row.discard_data },
                 (other, _) => return Err(bad("purpose of a cut", other)),
+            },
+            request: CutRequest {
+                by: (row.client != 0).then_some((ClientId(row.client), ClientSequence(row.sequence))),
+                writable: row.writable,
+                protect_for_ms: row.protect_for_ms,
             },
             attempt: row.attempt,
             since: Revision(row.since),
@@ -224,6 +236,7 @@ mod tests {
         let cut = Cut {
             id: CutId(5),
             purpose: Purpose::Clones,
+            request: CutRequest { by: Some((ClientId(4), ClientSequence(6))), writable: true, protect_for_ms: 8 },
             attempt: 3,
             since: Revision(7),
             void: Some("pg 1.2 has another primary".into()),
@@ -238,7 +251,8 @@ mod tests {
         assert_eq!(VolumeTree::decode(&tree_key, &tree.encode()).expect("it is one"), tree);
         assert_eq!(Cut::decode(&cut_key, &cut.encode()).expect("it is one"), cut);
         let tick = Tick { policy: PolicyId(8), minute: Minute(15) };
-        for purpose in [Purpose::Snapshots, Purpose::Tick(tick)] {
+        let shrink = Purpose::Shrink { size: ByteCount(4096), discard_data: true };
+        for purpose in [Purpose::Snapshots, Purpose::Tick(tick), Purpose::Restore { snapshot: VolumeId(9) }, shrink] {
             let plain = Cut { void: None, purpose, ..cut.clone() };
             assert_eq!(Cut::decode(&cut_key, &plain.encode()).expect("it is one"), plain);
         }

@@ -17,7 +17,7 @@ use crate::{
 pub(super) fn begin(targets: &[(&str, &str)]) -> Body {
     let target = |(volume, name): &(&str, &str)| proto::CutTarget { volume: (*volume).into(), name: (*name).into() };
     let purpose = proto::CutPurpose::Snapshots.into();
-    Body::BeginCut(proto::BeginCut { purpose, targets: targets.iter().map(target).collect() })
+    Body::BeginCut(proto::BeginCut { purpose, targets: targets.iter().map(target).collect(), options: None })
 }
 
 pub(super) fn retry(cut_id: u64, attempt: u32) -> Body {

@@ -16,7 +16,7 @@ use crate::{
 const MINUTE: u64 = 60_000;
 
 pub(super) fn set_policy(name: &str, every_minutes: u32, keep: &[u32]) -> Body {
-    Body::SetPolicy(proto::SetPolicy { name: name.into(), every_minutes, keep: keep.to_vec() })
+    Body::SetPolicy(proto::SetPolicy { name: name.into(), every_minutes, keep: keep.to_vec(), must_be_new: false })
 }
 
 pub(super) fn follow(volume: &str, policy: &str) -> Body {

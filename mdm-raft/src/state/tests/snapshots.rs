@@ -28,7 +28,7 @@ pub(super) fn protect(snapshot: &str, for_ms: u64) -> Body {
     Body::ProtectSnapshot(proto::ProtectSnapshot { snapshot: snapshot.into(), for_ms })
 }
 
-fn delete_volume(name: &str) -> Body {
+pub(super) fn delete_volume(name: &str) -> Body {
     delete(proto::Object::Volume, name)
 }
 
@@ -36,12 +36,12 @@ fn rename_volume(name: &str, new: &str) -> Body {
     rename(proto::Object::Volume, name, new)
 }
 
-fn volume<'a>(world: &'a World, name: &str) -> &'a Volume {
+pub(super) fn volume<'a>(world: &'a World, name: &str) -> &'a Volume {
     world.state.volume_by_name(name).unwrap_or_else(|| panic!("there is no volume {name}"))
 }
 
 /// Whether one volume sees what another one writes now.
-fn sees(world: &World, name: &str, of: &str) -> bool {
+pub(super) fn sees(world: &World, name: &str, of: &str) -> bool {
     let (volume, of) = (volume(world, name), volume(world, of));
     let tree = &world.state.tree(volume.vtree).unwrap().layers;
     tree.view(volume.head).sees(of.head, ByteOffset(0))
@@ -49,7 +49,7 @@ fn sees(world: &World, name: &str, of: &str) -> bool {
 
 /// A refusal names the object, and says why in these words.
 #[track_caller]
-fn refused(world: &mut World, body: Body, code: ErrorCode, words: &str) {
+pub(super) fn refused(world: &mut World, body: Body, code: ErrorCode, words: &str) {
     let before = world.state.dump();
     let outcome = world.say(body);
     let error = outcome.error().unwrap_or_else(|| panic!("accepted: {outcome:?}"));

@@ -171,6 +171,8 @@ impl State {
             Body::Rename(rename) => Self::rename_deed(rename),
             Body::RemoveDevice(remove) => Self::remove_device_deed(remove),
             Body::BeginCut(begin) => self.begin_cut_deed(begin),
+            Body::DeleteSnapshots(_) => self.delete_snapshots_deed(),
+            Body::SetCopies(set) => Self::set_copies_deed(set),
             Body::EndCut(_) => self.end_cut_deed(),
             Body::AbandonCut(abandon) => self.abandon_cut_deed(abandon),
             Body::CloneSnapshot(clone) => Self::clone_snapshot_deed(clone),

@@ -1,0 +1,214 @@
+//! The service `Snapshots`: each call makes one command, and those that begin a cut wait for its end.
+//!
+//! The end of a cut replaces the kept outcome of the request that began it. So a retry gets the real result from any leader, also
+//! when the snapshots have been deleted since.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use pflex_proto::{
+    ids::{ClientId, ClientSequence, LogTime, VolumeId},
+    pb::{self, EntityKind, RequestId, snapshots_server::Snapshots},
+    status::{self, Reason},
+};
+use tokio::{sync::broadcast::error::RecvError, time::Instant};
+use tonic::{Request, Response, Status};
+
+use super::{Api, convert, error};
+use crate::{
+    command::{
+        Answer, Body,
+        proto::{self, CutOptions, CutPurpose, CutTarget},
+    },
+    state::{
+        State,
+        model::{CutId, Minute, Policy, Volume},
+    },
+};
+
+/// Below the time that a client gives one attempt; its retry waits on.
+const WAIT: Duration = Duration::from_secs(1);
+/// Snapshots in one answer: far below the 4 MiB that gRPC clients take.
+const PAGE: usize = 1_000;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Snapshots for Api {
+    async fn create(&self, request: Request<pb::CreateSnapshotsRequest>) -> Reply<pb::CreateSnapshotsReply> {
+        let pb::CreateSnapshotsRequest { request, targets, writable, protect_for_ms, plain_names } =
+            request.into_inner();
+        let targets = targets.into_iter().map(|pb::SnapshotTarget { volume, name }| CutTarget { volume, name });
+        let options = CutOptions { writable, protect_for_ms, plain_names, ..CutOptions::default() };
+        let snapshots = self.run_cut(request, CutPurpose::Snapshots, targets.collect(), options).await?;
+        let group_id = snapshots.iter().map(|snapshot| snapshot.taken_by).max().unwrap_or(0);
+        Ok(Response::new(pb::CreateSnapshotsReply { snapshots, group_id }))
+    }
+
+    async fn list(&self, request: Request<pb::SnapshotsRequest>) -> Reply<pb::SnapshotsReply> {
+        let request = request.into_inner();
+        self.read(request.stale, |state| page(state, &request)).await?.1.map(Response::new)
+    }
+
+    async fn delete(&self, request: Request<pb::DeleteSnapshotsRequest>) -> Reply<pb::DeleteSnapshotsReply> {
+        let pb::DeleteSnapshotsRequest { request, snapshots, group_id } = request.into_inner();
+        let body = Body::DeleteSnapshots(proto::DeleteSnapshots { snapshots, cut_id: group_id });
+        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else { return Err(error::odd_answer()) };
+        Ok(Response::new(pb::DeleteSnapshotsReply { deleted: done.id }))
+    }
+
+    async fn make_writable(&self, request: Request<pb::MakeWritableRequest>) -> Reply<pb::Volume> {
+        let pb::MakeWritableRequest { request, snapshot } = request.into_inner();
+        self.change_volume(request, Body::ThawSnapshot(proto::ThawSnapshot { snapshot })).await.map(Response::new)
+    }
+
+    async fn protect(&self, request: Request<pb::ProtectSnapshotRequest>) -> Reply<pb::Volume> {
+        let pb::ProtectSnapshotRequest { request, snapshot, for_ms } = request.into_inner();
+        let body = Body::ProtectSnapshot(proto::ProtectSnapshot { snapshot, for_ms });
+        self.change_volume(request, body).await.map(Response::new)
+    }
+
+    async fn clone_volume(&self, request: Request<pb::CloneVolumeRequest>) -> Reply<pb::Volume> {
+        let pb::CloneVolumeRequest { request, source, name } = request.into_inner();
+        let targets = vec![CutTarget { volume: source, name }];
+        let mut made = self.run_cut(request, CutPurpose::Clones, targets, CutOptions::default()).await?;
+        made.pop().map(Response::new).ok_or_else(error::odd_answer)
+    }
+
+    async fn restore(&self, request: Request<pb::RestoreVolumeRequest>) -> Reply<pb::RestoreVolumeReply> {
+        let pb::RestoreVolumeRequest { request, snapshot, volume, safety_name, while_mapped } = request.into_inner();
+        let targets = vec![CutTarget { volume, name: safety_name }];
+        let options = CutOptions { snapshot, while_mapped, ..CutOptions::default() };
+        let mut volumes = self.run_cut(request, CutPurpose::Restore, targets, options).await?.into_iter();
+        Ok(Response::new(pb::RestoreVolumeReply { safety_snapshot: volumes.next(), volume: volumes.next() }))
+    }
+
+    async fn shrink(&self, request: Request<pb::ShrinkVolumeRequest>) -> Reply<pb::Volume> {
+        let pb::ShrinkVolumeRequest { request, volume, size_bytes, discard_data } = request.into_inner();
+        let targets = vec![CutTarget { volume, name: String::new() }];
+        let options = CutOptions { size_bytes, discard_data, ..CutOptions::default() };
+        let mut shrunk = self.run_cut(request, CutPurpose::Shrink, targets, options).await?;
+        shrunk.pop().map(Response::new).ok_or_else(error::odd_answer)
+    }
+
+    async fn set_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::Schedule> {
+        let pb::SetScheduleRequest { request, schedule: name, every_minutes, keep, must_be_new } = request.into_inner();
+        let body = Body::SetPolicy(proto::SetPolicy { name: name.clone(), every_minutes, keep, must_be_new });
+        let (id, now) = (self.create(request, body).await?, self.log_time());
+        let row =
+            self.look(|state| schedules(state, state.all_policies().filter(|policy| policy.id.0 == id), now).pop());
+        Ok(Response::new(row.unwrap_or_else(|| pb::Schedule { id, name, ..pb::Schedule::default() })))
+    }
+
+    async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
+        let (pb::ListRequest { stale, name }, now) = (request.into_inner(), self.log_time());
+        let list = |state: &State| match name.as_str() {
+            "" => Some(schedules(state, state.all_policies(), now)),
+            name => Some(schedules(
+                state,
+                [state.policy_by_name(&state.resolve(EntityKind::Schedule, name))?].into_iter(),
+                now,
+            )),
+        };
+        let schedules = self.read(stale, list).await?.1.ok_or_else(|| error::not_found("schedule", &name))?;
+        Ok(Response::new(pb::ListSchedulesReply { schedules }))
+    }
+
+    async fn delete_schedule(&self, request: Request<pb::DeleteScheduleRequest>) -> Reply<pb::DeleteReply> {
+        let pb::DeleteScheduleRequest { request, schedule } = request.into_inner();
+        self.propose_once(request, Body::DeletePolicy(proto::DeletePolicy { name: schedule })).await?;
+        Ok(Response::new(pb::DeleteReply {}))
+    }
+
+    async fn assign_schedule(&self, request: Request<pb::AssignScheduleRequest>) -> Reply<pb::Volume> {
+        let pb::AssignScheduleRequest { request, volume, schedule } = request.into_inner();
+        let body = Body::FollowPolicy(proto::FollowPolicy { volume, policy: schedule });
+        self.change_volume(request, body).await.map(Response::new)
+    }
+}
+
+impl Api {
+    /// Begins a cut, or finds the one that this request began, and returns the volumes that its end names.
+    async fn run_cut(
+        &self,
+        request: Option<RequestId>,
+        purpose: CutPurpose,
+        targets: Vec<CutTarget>,
+        options: CutOptions,
+    ) -> Result<Vec<pb::Volume>, Status> {
+        let deadline = Instant::now() + WAIT;
+        let body = Body::BeginCut(proto::BeginCut { purpose: purpose.into(), targets, options: Some(options) });
+        let answer = match self.propose_once(request, body).await? {
+            (_, Answer::Created(cut)) => self.end_of_cut(CutId(cut.id), request.unwrap_or_default(), deadline).await?,
+            (_, answer) => Some(answer),
+        };
+        match answer {
+            Some(Answer::CutEnded(ended)) => {
+                Ok(ended.volume_ids.into_iter().map(|id| self.volume_now(id, String::new())).collect())
+            }
+            Some(Answer::Error(refusal)) => Err(error::from_refusal(&refusal)),
+            Some(_) | None => {
+                Err(status::status(Reason::OutcomeForgotten, "it has ended, and its result was not kept"))
+            }
+        }
+    }
+
+    /// The request's outcome once the cut is over.
+    async fn end_of_cut(&self, cut: CutId, request: RequestId, deadline: Instant) -> Result<Option<Answer>, Status> {
+        let mut applied = self.group().subscribe();
+        while self.look(|state| state.cut(cut).is_some()) {
+            if matches!(tokio::time::timeout_at(deadline, applied.recv()).await, Err(_) | Ok(Err(RecvError::Closed))) {
+                let what = "the storage servers have not finished yet; send the same request again to wait for them";
+                return Err(status::status(Reason::UnknownOutcome, what));
+            }
+        }
+        let (client, sequence) = (ClientId(request.client_id), ClientSequence(request.sequence));
+        Ok(self.look(|state| state.kept_outcome(client, sequence)?.result.clone()))
+    }
+}
+
+fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsReply, Status> {
+    let of = match request.volume.as_str() {
+        "" => None,
+        name => Some(origin(state, name).ok_or_else(|| error::not_found("volume", name))?),
+    };
+    let wanted = |snapshot: &&Volume| {
+        snapshot.id.get() > request.after_id
+            && (of.is_none() || snapshot.of == of)
+            && (request.group_id == 0 || snapshot.taken == Some(CutId(request.group_id)))
+    };
+    let limit = if request.limit == 0 { PAGE } else { PAGE.min(request.limit as usize) };
+    let mut found = state.all_snapshots().filter(wanted);
+    let snapshots: Vec<_> = found.by_ref().take(limit).map(|snapshot| convert::volume_in(state, snapshot)).collect();
+    let next_after_id = found.next().and(snapshots.last()).map_or(0, |last| last.id);
+    Ok(pb::SnapshotsReply { snapshots, next_after_id })
+}
+
+/// The volume of this name, or the deleted one whose snapshots still carry the name.
+fn origin(state: &State, name: &str) -> Option<VolumeId> {
+    let carries = |snapshot: &&Volume| snapshot.name.rsplit_once('@').is_some_and(|(volume, _)| volume == name);
+    state
+        .volume_by_name(&state.resolve(EntityKind::Volume, name))
+        .map(|volume| volume.id)
+        .or_else(|| state.all_snapshots().find(carries)?.of)
+}
+
+fn schedules<'a>(state: &State, policies: impl Iterator<Item = &'a Policy>, now: LogTime) -> Vec<pb::Schedule> {
+    let row = |policy: &Policy| {
+        let period_ms = u64::from(policy.every_minutes) * 60_000;
+        pb::Schedule {
+            id: policy.id.0,
+            name: policy.name.clone(),
+            every_minutes: policy.every_minutes,
+            keep: policy.keep.clone(),
+            next_in_ms: if policy.due(Minute::of(now)).is_some() { 0 } else { period_ms - now.get() % period_ms },
+            ..pb::Schedule::default()
+        }
+    };
+    let mut rows: BTreeMap<_, _> = policies.map(|policy| (policy.id, row(policy))).collect();
+    for volume in state.all_volumes() {
+        if let Some(row) = volume.policy.and_then(|policy| rows.get_mut(&policy)) {
+            row.volumes.insert(volume.id.get(), volume.name.clone());
+        }
+    }
+    rows.into_values().collect()
+}

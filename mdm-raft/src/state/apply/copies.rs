@@ -1,0 +1,116 @@
+//! The number of copies of a pool changes: all its placement groups get a new configuration in one command.
+//!
+//! No primary changes, so IO goes on. A new place is a missing copy, which the rebuild fills (S3). A place that is given up is first
+//! one whose copy is not in sync; its device drops the data later, as after a move. A rebalance evens out what is left uneven.
+
+use std::collections::BTreeMap;
+
+use pflex_proto::ids::{DeviceId, PgId};
+
+use super::{Effect, Refusal, audit::Deed, done, validate};
+use crate::{
+    command::{ErrorCode, proto},
+    placement::{self, Candidate},
+    state::{
+        State,
+        limits::MAX_COPIES,
+        model::{Pg, Pool, Severity},
+    },
+};
+
+/// How many copies each device has a place for.
+type Load = BTreeMap<DeviceId, u64>;
+
+impl State {
+    pub(super) fn set_copies(&mut self, set: &proto::SetCopies) -> Effect {
+        let before = self.named_pool(&set.pool)?;
+        let (id, object) = (before.id, format!("pool {}", before.name));
+        if set.copies == 0 || set.copies > MAX_COPIES {
+            return Err(validate::invalid(object, format!("it can have 1 to {MAX_COPIES} copies, not {}", set.copies)));
+        }
+        if set.copies == before.copies {
+            return done(id.get());
+        }
+        self.not_recovering(&object)?;
+        let pool = Pool { copies: set.copies, ..before.clone() };
+        let places = self.places_for(&pool).map_err(|what| Refusal::new(ErrorCode::Precondition, &object, what))?;
+        if pool.copies > before.copies {
+            self.room_for(&object, &pool, 0.into(), 0.into())?;
+        }
+        self.pools.put(pool);
+        for (pg, replicas) in places {
+            let Some(mut config) = self.pgs.get(pg).map(|pg| pg.config.clone()) else { continue };
+            config.in_sync.retain(|member| replicas.contains(&member.device));
+            self.open_epoch_on(pg, replicas.into(), config.in_sync, config.primary);
+        }
+        self.place_if_unplaced(id);
+        done(id.get())
+    }
+
+    pub(super) fn set_copies_deed(set: &proto::SetCopies) -> Deed {
+        let deed = |what: String| Deed::new("pool.copies", format!("pool {}", set.pool), what);
+        match set.copies {
+            1 => deed("keeps 1 copy from now on: a lost device loses data".to_owned()).severe(Severity::Warning),
+            copies => deed(format!("keeps {copies} copies from now on")),
+        }
+    }
+
+    /// The places of each group, as many as `pool` says; or why that cannot be now.
+    fn places_for(&self, pool: &Pool) -> Result<Vec<(PgId, Vec<DeviceId>)>, String> {
+        let (copies, candidates) = (pool.copies as usize, self.candidates(pool.id));
+        let mut load = Load::new();
+        self.pgs_of(pool.id).flat_map(|pg| &pg.replicas).for_each(|device| *load.entry(*device).or_default() += 1);
+        let too_few = || {
+            let domains = placement::fault_domains(&candidates);
+            format!(
+                "{copies} copies need as many SDSs or fault sets with a device in service, and it has {domains}; add one first"
+            )
+        };
+        let mut places = Vec::new();
+        for pg in self.pgs_of(pool.id) {
+            if pg.config.primary.is_none() || !pg.is_activated() {
+                return Err(format!("placement group {} is not served now; try again when it is", pg.id));
+            }
+            if pg.leaving.is_some() {
+                return Err("copies of it are moving; try again when `pflex rebuild list` shows no drain or rebalance"
+                    .to_owned());
+            }
+            let mut replicas = pg.replicas.clone();
+            while replicas.len() < copies {
+                let device = self.further_place(&replicas, &candidates, &load).ok_or_else(too_few)?;
+                *load.entry(device).or_default() += 1;
+                replicas.push(device);
+            }
+            while replicas.len() > copies {
+                let device = self.least_needed(pg, &replicas, &load).expect("of two places one is not the primary's");
+                load.entry(device).and_modify(|copies| *copies -= 1);
+                replicas.retain(|other| *other != device);
+            }
+            places.push((pg.id, replicas));
+        }
+        Ok(places)
+    }
+
+    /// The least loaded device that fails apart from all of `replicas` (I5).
+    fn further_place(&self, replicas: &[DeviceId], candidates: &[Candidate], load: &Load) -> Option<DeviceId> {
+        let taken: Vec<_> =
+            replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.domain_of(row)).collect();
+        let apart = candidates.iter().filter(|candidate| !taken.contains(&candidate.domain));
+        apart.map(|candidate| candidate.device).min_by_key(|device| self.load_per_byte(*device, load))
+    }
+
+    /// Never the primary. First a copy that is not in sync, then one that is away or about to go, then the most loaded device's.
+    fn least_needed(&self, pg: &Pg, replicas: &[DeviceId], load: &Load) -> Option<DeviceId> {
+        replicas.iter().copied().filter(|device| Some(*device) != pg.config.primary).max_by_key(|id| {
+            let device = self.devices.get(*id);
+            let goes = device.is_none_or(|row| !row.alive || row.draining.is_some() || self.is_in_maintenance(row.sds));
+            (pg.config.member(*id).is_none(), goes, self.load_per_byte(*id, load))
+        })
+    }
+
+    /// With one more copy, as an integer so that every member computes the same.
+    fn load_per_byte(&self, device: DeviceId, load: &Load) -> u128 {
+        let capacity = self.devices.get(device).map_or(1, |row| row.capacity.get().max(1));
+        (u128::from(load.get(&device).copied().unwrap_or(0) + 1) << 64) / u128::from(capacity)
+    }
+}

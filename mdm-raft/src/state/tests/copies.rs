@@ -1,0 +1,41 @@
+//! Conversations about the number of copies of a pool.
+
+use super::{
+    snapshots::refused,
+    world::{GIB, World, create_volume, lost},
+};
+use crate::command::{Body, ErrorCode, proto};
+
+pub(super) fn set_copies(copies: u32) -> Body {
+    Body::SetCopies(proto::SetCopies { pool: "p".into(), copies })
+}
+
+#[test]
+fn a_new_copy_is_not_in_sync_and_is_the_first_to_go_again() {
+    let mut world = World::with_sds(3);
+    world.ok(create_volume("v", GIB));
+    let serving = |world: &World| -> Vec<_> {
+        world.state.all_pgs().map(|pg| (pg.config.primary, pg.config.in_sync.clone())).collect()
+    };
+    let before = serving(&world);
+    for copies in [3, 2] {
+        world.ok(set_copies(copies));
+        assert!(world.state.all_pgs().all(|pg| pg.replicas.len() == copies as usize));
+        assert_eq!(serving(&world), before);
+    }
+    world.ok(set_copies(1));
+    assert!(world.state.all_pgs().zip(before).all(|(pg, (primary, _))| pg.replicas == [primary.unwrap()]));
+}
+
+#[test]
+fn copies_do_not_change_without_servers_for_them_or_while_a_lost_one_may_still_count() {
+    let mut world = World::with_sds(2);
+    world.ok(create_volume("v", GIB));
+    refused(&mut world, set_copies(0), ErrorCode::Invalid, "not 0");
+    refused(&mut world, set_copies(3), ErrorCode::Precondition, "it has 2");
+    world.say(lost(2, 2));
+    refused(&mut world, set_copies(1), ErrorCode::Precondition, "not served");
+    world.activate_all();
+    world.ok(set_copies(1));
+    assert!(world.state.all_pgs().all(|pg| pg.is_whole()));
+}
