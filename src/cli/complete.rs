@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
-use pflex_proto::pb::{admin_client::AdminClient, topology_client::TopologyClient};
+use pflex_proto::pb::{admin_client::AdminClient, snapshots_client::SnapshotsClient, topology_client::TopologyClient};
 
 use super::{Target, names::all};
 use crate::{
@@ -26,6 +26,8 @@ pub(super) enum Of {
     Servers,
     Clients,
     Volumes,
+    Snapshots,
+    Schedules,
 }
 
 impl Of {
@@ -66,6 +68,13 @@ async fn names(session: &Session, of: Of) -> Result<Vec<String>, Failure> {
         Of::Clients => {
             let rows = ask!(session, what, STALE, AdminClient.list_sdcs(request))?.sdcs;
             rows.into_iter().filter_map(|row| row.sdc).map(|sdc| sdc.name).collect()
+        }
+        Of::Snapshots => {
+            super::snapshot::list(session, STALE, "", None).await?.into_iter().map(|row| row.name).collect()
+        }
+        Of::Schedules => {
+            let rows = ask!(session, what, STALE, SnapshotsClient.list_schedules(request))?.schedules;
+            rows.into_iter().map(|row| row.name).collect()
         }
         Of::Volumes => {
             let rows = ask!(session, what, STALE, AdminClient.list_volumes(request))?.volumes;

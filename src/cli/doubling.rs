@@ -69,7 +69,7 @@ fn step(now: u32, asked: u32) -> u32 {
     if asked > now { now.saturating_mul(2) } else { asked }
 }
 
-async fn look(session: &Session, what: &str, name: &str) -> Result<PoolRow, Failure> {
+pub(super) async fn look(session: &Session, what: &str, name: &str) -> Result<PoolRow, Failure> {
     let fresh = Freshness::Linearizable;
     only(ask!(session, what, fresh, AdminClient.list_pools(one(fresh, name)))?.pools, "pool", name)
 }

@@ -6,6 +6,7 @@ mod alert;
 mod cluster;
 mod complete;
 mod completions;
+mod copies;
 mod device;
 mod device_stats;
 mod domain;
@@ -26,11 +27,13 @@ mod pg;
 mod pool;
 mod rebalance;
 mod rebuild;
+mod schedule;
 mod scrub;
 mod sdc;
 mod sdc_stats;
 mod sds;
 mod settings;
+mod snapshot;
 mod status;
 mod token;
 mod topology;
@@ -116,6 +119,12 @@ enum Command {
         after_help = "Examples:\n  pflex volume list\n  pflex volume create db --size 10GiB\n  pflex volume map db sdc1"
     )]
     Volume(volume::Args),
+    /// Volumes as they were at one point in time.
+    #[command(after_help = "Examples:\n  pflex snapshot create db@monday\n  pflex snapshot list db")]
+    Snapshot(snapshot::Args),
+    /// Snapshots that are taken and deleted automatically.
+    #[command(after_help = "Example:\n  pflex schedule create hourly --every 1h --keep 24,7")]
+    Schedule(schedule::Args),
     /// Copies that are being filled again.
     #[command(after_help = "Example:\n  pflex rebuild list --watch")]
     Rebuild(rebuild::Args),
@@ -212,6 +221,8 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Pg(args) => done(tool(args.target).block_on(async |tool| pg::run(args.verb, tool).await)),
         Command::Device(args) => done(tool(args.target).block_on(async |tool| device::run(args.verb, tool).await)),
         Command::Volume(args) => done(tool(args.target).block_on(async |tool| volume::run(args.verb, tool).await)),
+        Command::Snapshot(args) => done(tool(args.target).block_on(async |tool| snapshot::run(args.verb, tool).await)),
+        Command::Schedule(args) => done(tool(args.target).block_on(async |tool| schedule::run(args.verb, tool).await)),
         Command::Rebuild(args) => done(tool(args.target).block_on(async |tool| rebuild::run(args.verb, tool).await)),
         Command::Label(args) => done(tool(args.target).block_on(async |tool| label::run(args.verb, tool).await)),
         Command::Token(args) => done(tool(args.target).block_on(async |tool| token::run(args.verb, tool).await)),
@@ -377,7 +388,9 @@ mod tests {
             "pflex volume create x --size 0",
             "pflex volume create x --size 1000",
             "pflex volume list --timeout never",
-            "pflex snapshot list",
+            "pflex snapshot create db",
+            "pflex snapshot create db@a --writable --protect 1d",
+            "pflex schedule create s --every 90s --keep 2",
             "pflex volume list --watch 2s",
         ] {
             assert!(!parses(line), "{line}");

@@ -8,7 +8,7 @@ use pflex_proto::pb::{
 use super::{
     Target, Tool,
     complete::Of,
-    doubling,
+    copies, doubling,
     names::{Names, freshness},
     object::{self, Kind},
     rebalance, scrub,
@@ -96,6 +96,14 @@ pub(super) enum Verb {
         #[arg(value_parser = doubling::count)]
         count: u32,
     },
+    /// Keep more or fewer copies of its data, while IO goes on.
+    #[command(after_help = "Example:\n  pflex pool set-copies default 3 --wait")]
+    SetCopies {
+        #[arg(add = Of::Pools.candidates())]
+        name: String,
+        #[command(flatten)]
+        how: copies::Args,
+    },
     /// Move copies so that each device holds its share. By itself that is done while the setting rebalance.auto is 1.
     #[command(
         after_help = "A few groups move at a time (setting rebalance.groups_per_device), and none ever has fewer copies than\n\
@@ -165,6 +173,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::SetPgs { name, count } => {
             doubling::run(tool, &session, &name, count).await?;
+            object::print::<Pools>(tool, &session, &name).await
+        }
+        Verb::SetCopies { name, how } => {
+            copies::run(tool, &session, &name, how).await?;
             object::print::<Pools>(tool, &session, &name).await
         }
         Verb::Rebalance { name, how } => rebalance::run(tool, &session, &name, &how).await,

@@ -15,14 +15,16 @@ use std::{
 use clap::{Subcommand, ValueEnum};
 use pflex_common::volume_key::ClientKey;
 use pflex_proto::pb::{
-    Access, CreateVolumeRequest, DeleteRequest, LimitMappingRequest, MapVolumeRequest, RenameRequest,
-    ResizeVolumeRequest, TokenMode, Volume, admin_client::AdminClient,
+    Access, CloneVolumeRequest, CreateVolumeRequest, DeleteRequest, LimitMappingRequest, MapVolumeRequest,
+    RenameRequest, ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume, admin_client::AdminClient,
+    snapshots_client::SnapshotsClient,
 };
 
 use super::{
     Target, Tool,
     complete::Of,
     names::{all, one, only},
+    snapshot,
     view::ViewArgs,
 };
 use crate::{
@@ -87,7 +89,14 @@ pub(super) enum Verb {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// List the volumes.
+    /// Make a volume with the content of a snapshot, or of a volume as it is now. Nothing is copied.
+    #[command(after_help = "Example:\n  pflex volume clone db@monday db-test")]
+    Clone {
+        #[arg(add = Of::Volumes.candidates())]
+        source: String,
+        name: String,
+    },
+    /// List the volumes, without their snapshots.
     #[command(after_help = "Example:\n  pflex volume list -o json")]
     List {
         #[command(flatten)]
@@ -108,7 +117,7 @@ pub(super) enum Verb {
         name: String,
         new_name: String,
     },
-    /// Make it larger, while it is in use. It cannot shrink.
+    /// Make it larger or smaller, while it is in use. Shrink the file system on it first.
     #[command(after_help = "Example:\n  pflex volume resize db --size 20GiB")]
     Resize {
         #[arg(add = Of::Volumes.candidates())]
@@ -116,6 +125,9 @@ pub(super) enum Verb {
         /// A multiple of 4KiB, like 512MiB or 10GiB.
         #[arg(long, value_parser = parse_volume_size)]
         size: u64,
+        /// Shrink it even if data was written beyond the new end.
+        #[arg(long)]
+        discard_data: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
@@ -126,9 +138,9 @@ pub(super) enum Verb {
         volume: String,
         #[arg(add = Of::Clients.candidates())]
         sdc: String,
-        /// What the client may do.
-        #[arg(long, value_enum, default_value_t = Rights::Rw)]
-        access: Rights,
+        /// What the client may do [default: rw, and ro for a read-only snapshot].
+        #[arg(long, value_enum)]
+        access: Option<Rights>,
         /// IOs per second at most; 0 for no limit.
         #[arg(long, default_value_t = 0)]
         iops: u64,
@@ -220,11 +232,19 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             promise::check(&session, &volume).await;
             print(tool, &session, &volume).await
         }
+        Verb::Clone { source, name } => {
+            let (session, what) = (snapshot::patient(tool, &session), format!("clone {source} as volume {name}"));
+            let request = CloneVolumeRequest { request: None, source, name };
+            let volume = change!(session, &what, SnapshotsClient.clone_volume(request))?;
+            promise::check(&session, &volume).await;
+            print(tool, &session, &volume).await
+        }
         Verb::List { view } => {
             view.show(tool, async || {
                 let fresh = view.freshness();
                 let names = Lookup::load(&session, fresh).await?;
-                let reply = ask!(session, "list volumes", fresh, AdminClient.list_volumes(all(fresh)))?;
+                let mut reply = ask!(session, "list volumes", fresh, AdminClient.list_volumes(all(fresh)))?;
+                reply.volumes.retain(|volume| volume.snapshot_of == 0);
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
                 Ok(Document::List("volumes", reply.volumes.iter().map(|volume| names.record(volume)).collect()))
@@ -245,13 +265,20 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             let volume = change!(session, &what, AdminClient.rename_volume(request))?;
             print(tool, &session, &volume).await
         }
-        Verb::Resize { name, size, confirm: args } => resize(tool, &session, name, size, args).await,
+        Verb::Resize { name, size, discard_data, confirm: args } => {
+            resize(tool, &session, name, size, discard_data, args).await
+        }
         Verb::Map { volume, sdc, access, iops, bandwidth, exclusive, wait } => {
             let started = Instant::now();
             let what = format!("map volume {volume} to {sdc}");
             let access = match access {
-                Rights::Rw => Access::ReadWrite,
-                Rights::Ro => Access::ReadOnly,
+                None if volume.contains('@')
+                    && snapshot::find(&session, Freshness::Linearizable, &volume).await?.frozen =>
+                {
+                    Access::ReadOnly
+                }
+                Some(Rights::Rw) | None => Access::ReadWrite,
+                Some(Rights::Ro) => Access::ReadOnly,
             };
             let request = MapVolumeRequest {
                 request: None,
@@ -287,6 +314,12 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 let request = DeleteRequest { request: None, name: name.clone() };
                 change!(session, &what, AdminClient.delete_volume(request))?;
                 eprintln!("volume {name} is deleted");
+                if snapshot::list(&session, Freshness::Linearizable, &name, None)
+                    .await
+                    .is_ok_and(|left| !left.is_empty())
+                {
+                    eprintln!("its snapshots stay and keep their space: `pflex snapshot list {name}`");
+                }
             }
             Ok(())
         }
@@ -295,7 +328,14 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 }
 
 /// Growing is harmless; shrinking is asked about like a deletion.
-async fn resize(tool: &Tool, session: &Session, name: String, size: u64, args: ConfirmArgs) -> Result<(), Failure> {
+async fn resize(
+    tool: &Tool,
+    session: &Session,
+    name: String,
+    size: u64,
+    discard_data: bool,
+    args: ConfirmArgs,
+) -> Result<(), Failure> {
     let before = find(session, Freshness::Linearizable, "resize", &name).await?.size_bytes;
     let (old, new) = (format_size(before), format_size(size));
     if size < before && !confirm(args, &format!("everything behind {new} of volume {name} ({old})"), &name)? {
@@ -306,8 +346,14 @@ async fn resize(tool: &Tool, session: &Session, name: String, size: u64, args: C
         return Ok(());
     }
     let what = format!("resize volume {name}");
-    let request = ResizeVolumeRequest { request: None, name, size_bytes: size };
-    let volume = change!(session, &what, AdminClient.resize_volume(request))?;
+    let volume = if size < before {
+        let request = ShrinkVolumeRequest { request: None, volume: name, size_bytes: size, discard_data };
+        let session = snapshot::patient(tool, session);
+        change!(session, &what, SnapshotsClient.shrink(request))?
+    } else {
+        let request = ResizeVolumeRequest { request: None, name, size_bytes: size };
+        change!(session, &what, AdminClient.resize_volume(request))?
+    };
     print(tool, session, &volume).await
 }
 

@@ -1,9 +1,6 @@
 //! The volumes mapped to this client, as the map has them, offered as NBD exports under their names.
 //!
-//! `volume@snapshot` names a snapshot of one ([`name`]). No cluster has any yet, so each is answered as unknown, with the
-//! volume looked up first: what is wrong is said precisely.
-
-mod name;
+//! A snapshot is a volume called `volume@snapshot`, with mappings of its own.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -18,7 +15,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use self::name::ExportName;
 use crate::block::{Export, ExportInfo, ExportSummary, Exports, MINIMUM_BLOCK_SIZE, OpenError};
 use crate::cipher::{SECTOR, VolumeCipher};
 use crate::engine::metered::{MeteredBackend, Usage};
@@ -190,13 +186,29 @@ impl MappedVolumes {
     }
 
     /// The volume that a name speaks of.
-    fn find(&self, name: ExportName<'_>) -> Option<Mapped> {
+    fn find(&self, name: &str) -> Option<Mapped> {
         let volumes = self.read();
         match name {
-            ExportName::Default if volumes.len() == 1 => volumes.values().next().cloned(),
-            ExportName::Default => None,
-            ExportName::Volume(volume) | ExportName::Snapshot { volume, .. } => volumes.get(volume).cloned(),
+            "" if volumes.len() == 1 => volumes.values().next().cloned(),
+            name => volumes.get(name).cloned(),
         }
+    }
+
+    /// Why a name is no export. Of the snapshots of a volume only who has that volume learns more.
+    fn not_exported(&self, name: &str) -> OpenError {
+        let Some((volume, snapshot)) = name.split_once('@').filter(|(volume, _)| self.read().contains_key(*volume))
+        else {
+            return OpenError::Unknown { name: name.to_owned() };
+        };
+        if self.map().volumes.values().any(|volume| volume.name == name) {
+            let reason = format!("the snapshot is not mapped to this client: `pflex volume map {name} CLIENT`");
+            return OpenError::Refused { name: name.to_owned(), reason };
+        }
+        OpenError::NoSnapshot { volume: volume.to_owned(), snapshot: snapshot.to_owned() }
+    }
+
+    fn map(&self) -> ClusterMap {
+        self.followed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// What an encrypted volume is read and written with.
@@ -230,10 +242,9 @@ impl Exports for MappedVolumes {
 
     async fn open(&self, name: &str) -> Result<Export<MeteredBackend>, OpenError> {
         let mut changes = self.changes.subscribe();
-        let parsed = ExportName::parse(name);
         let found = async {
             loop {
-                if let Some(mapped) = self.find(parsed) {
+                if let Some(mapped) = self.find(name) {
                     return mapped;
                 }
                 if changes.changed().await.is_err() {
@@ -241,11 +252,7 @@ impl Exports for MappedVolumes {
                 }
             }
         };
-        let unknown = |_elapsed| OpenError::Unknown { name: name.to_owned() };
-        let mapped = tokio::time::timeout(NAME_GRACE, found).await.map_err(unknown)?;
-        if let ExportName::Snapshot { volume, snapshot } = parsed {
-            return Err(OpenError::NoSnapshot { volume: volume.to_owned(), snapshot: snapshot.to_owned() });
-        }
+        let mapped = tokio::time::timeout(NAME_GRACE, found).await.map_err(|_elapsed| self.not_exported(name))?;
         let cipher = self.cipher(&mapped)?;
         let auth = self.keeper.auth(mapped.spec.id);
         let (id, volume) = (mapped.spec.id, self.engine.volume(mapped.spec, &auth));

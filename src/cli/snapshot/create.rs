@@ -1,0 +1,68 @@
+//! `pflex snapshot create`.
+
+use std::time::Duration;
+
+use pflex_proto::pb::{CreateSnapshotsRequest, SnapshotTarget, Volume, snapshots_client::SnapshotsClient};
+
+use super::{FRESH, Of, Tool, find, patient, print};
+use crate::{
+    client::{Session, change},
+    error::{Exit, Failure},
+    units::parse_duration,
+};
+
+#[derive(clap::Args, Debug)]
+pub(in crate::cli) struct Args {
+    /// Several make a group: all are taken at one point in time, or none is.
+    #[arg(required = true, value_name = "VOLUME@NAME", value_parser = parse_target, add = Of::Volumes.candidates())]
+    snapshots: Vec<SnapshotTarget>,
+    /// They can be mapped read-write.
+    #[arg(long, visible_alias = "rw", conflicts_with = "protect")]
+    writable: bool,
+    /// Nobody can delete them for this time, like 12h or 30d.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    protect: Option<Duration>,
+    /// Succeed if all of them exist already, as one group with these properties.
+    #[arg(long)]
+    if_not_exists: bool,
+}
+
+pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<(), Failure> {
+    let names: Vec<String> = args.snapshots.iter().map(|target| format!("{}@{}", target.volume, target.name)).collect();
+    let request = CreateSnapshotsRequest {
+        targets: args.snapshots.clone(),
+        writable: args.writable,
+        protect_for_ms: args.protect.map_or(0, |time| time.as_millis() as u64),
+        ..CreateSnapshotsRequest::default()
+    };
+    let (session, what) = (patient(tool, session), format!("create snapshot {}", names.join(", ")));
+    let snapshots = match change!(session, &what, SnapshotsClient.create(request)) {
+        Ok(reply) => reply.snapshots,
+        Err(failure) if args.if_not_exists && failure.exit() == Exit::Conflict => {
+            existing(&session, &names, &args).await.ok_or(failure)?
+        }
+        Err(failure) => return Err(failure),
+    };
+    print(tool, &session, &snapshots).await
+}
+
+/// The snapshots, if they are what this command would have made.
+async fn existing(session: &Session, names: &[String], args: &Args) -> Option<Vec<Volume>> {
+    let mut found = Vec::new();
+    for name in names {
+        found.push(find(session, FRESH, name).await.ok()?);
+    }
+    let group = found.first()?.taken_by;
+    let fits = |snapshot: &Volume| {
+        let protected = args.protect.is_none() || snapshot.protected_until_ms != 0;
+        snapshot.taken_by == group && snapshot.frozen != args.writable && protected
+    };
+    found.iter().all(fits).then_some(found)
+}
+
+/// The last `@` counts: the volume may be a writable snapshot.
+fn parse_target(text: &str) -> Result<SnapshotTarget, &'static str> {
+    let parts = text.rsplit_once('@').filter(|(volume, name)| !volume.is_empty() && !name.is_empty());
+    let (volume, name) = parts.ok_or("a snapshot is called VOLUME@NAME, like db@monday")?;
+    Ok(SnapshotTarget { volume: volume.to_owned(), name: name.to_owned() })
+}

@@ -1,0 +1,276 @@
+//! `pflex snapshot`: volumes as they were at one point in time.
+//!
+//! A snapshot is a volume called `VOLUME@NAME`, so `pflex volume` maps, renames and clones it.
+
+mod create;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use pflex_proto::pb::{
+    DeleteSnapshotsRequest, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest, SnapshotsRequest,
+    Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient,
+};
+
+use super::{
+    Target, Tool,
+    complete::Of,
+    names::{Names, one, only},
+    view::ViewArgs,
+};
+use crate::{
+    client::{Freshness, Session, ask, change},
+    confirm::{ConfirmArgs, confirm, confirm_to},
+    error::{Exit, Failure},
+    output::{Document, Record, Value},
+    units::parse_duration,
+};
+
+/// Longer than the MDM tries a cut, so that the command hears why it failed.
+const CUT_TIMEOUT: Duration = Duration::from_secs(50);
+const FRESH: Freshness = Freshness::Linearizable;
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(super) struct Args {
+    #[command(flatten)]
+    pub(super) target: Target,
+    #[command(subcommand)]
+    pub(super) verb: Verb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(super) enum Verb {
+    /// Take a snapshot, or snapshots of several volumes at one point in time.
+    #[command(after_help = "Examples:\n  pflex snapshot create db@monday\n  \
+                            pflex snapshot create db@nightly wal@nightly --protect 30d")]
+    Create(create::Args),
+    /// List snapshots, the oldest first.
+    #[command(after_help = "Example:\n  pflex snapshot list db")]
+    List {
+        /// Only those of this volume.
+        #[arg(add = Of::Volumes.candidates())]
+        volume: Option<String>,
+        /// Only those that were taken together as this group.
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+        group: Option<u64>,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show one.
+    #[command(after_help = "Example:\n  pflex snapshot show db@monday")]
+    Show {
+        #[arg(add = Of::Snapshots.candidates())]
+        snapshot: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Delete snapshots: all that are named, or none. Their space returns in the background.
+    #[command(
+        after_help = "Examples:\n  pflex snapshot delete db@monday --yes\n  pflex snapshot delete --group 7 --yes"
+    )]
+    Delete {
+        #[arg(required_unless_present = "group", add = Of::Snapshots.candidates())]
+        snapshots: Vec<String>,
+        /// All that were taken together as this group.
+        #[arg(long, conflicts_with = "snapshots", value_parser = clap::value_parser!(u64).range(1..))]
+        group: Option<u64>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Give a volume the content and size of its snapshot. What it had is kept as a safety snapshot.
+    #[command(after_help = "Example:\n  pflex snapshot restore db@monday --yes")]
+    Restore(RestoreArgs),
+    /// Keep a snapshot from being deleted for a time. Nobody can shorten that.
+    #[command(after_help = "Example:\n  pflex snapshot protect db@monday --for 30d")]
+    Protect {
+        #[arg(add = Of::Snapshots.candidates())]
+        snapshot: String,
+        /// From now on, like 12h or 30d.
+        #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
+        time: Duration,
+    },
+    /// Let a snapshot be written. It cannot be made read-only again; `volume clone` leaves it as it is.
+    #[command(after_help = "Example:\n  pflex snapshot make-writable db@test")]
+    MakeWritable {
+        #[arg(add = Of::Snapshots.candidates())]
+        snapshot: String,
+    },
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct RestoreArgs {
+    #[arg(add = Of::Snapshots.candidates())]
+    snapshot: String,
+    /// Restore this volume instead: a clone or writable snapshot of the same origin.
+    #[arg(long, value_name = "VOLUME", add = Of::Volumes.candidates())]
+    to: Option<String>,
+    /// The name of the safety snapshot [default: before-restore.N].
+    #[arg(long, value_name = "NAME")]
+    safety_name: Option<String>,
+    /// Also if the volume is mapped read-write. No file system on it may be mounted.
+    #[arg(long)]
+    while_mapped: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
+    let session = tool.session()?;
+    match verb {
+        Verb::Create(args) => create::run(args, tool, &session).await,
+        Verb::List { volume, group, view } => {
+            view.show(tool, async || {
+                let fresh = view.freshness();
+                let snapshots = list(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
+                Ok(Document::List("snapshots", records(&session, fresh, &snapshots).await))
+            })
+            .await
+        }
+        Verb::Show { snapshot, view } => {
+            view.show(tool, async || {
+                let snapshot = find(&session, view.freshness(), &snapshot).await?;
+                Ok(Document::One(record(&snapshot, &Names::sdcs(&session, view.freshness()).await?)))
+            })
+            .await
+        }
+        Verb::Delete { snapshots, group, confirm } => delete(&session, snapshots, group, confirm).await,
+        Verb::Restore(args) => restore(args, tool, &session).await,
+        Verb::Protect { snapshot, time } => {
+            let what = format!("protect snapshot {snapshot}");
+            let request = ProtectSnapshotRequest { request: None, snapshot, for_ms: time.as_millis() as u64 };
+            print(tool, &session, &[change!(session, &what, SnapshotsClient.protect(request))?]).await
+        }
+        Verb::MakeWritable { snapshot } => {
+            let what = format!("make snapshot {snapshot} writable");
+            let request = MakeWritableRequest { request: None, snapshot };
+            print(tool, &session, &[change!(session, &what, SnapshotsClient.make_writable(request))?]).await
+        }
+    }
+}
+
+/// The session for a request that the storage servers take part in.
+pub(super) fn patient(tool: &Tool, session: &Session) -> Session {
+    session.within(tool.options.timeout.unwrap_or(CUT_TIMEOUT))
+}
+
+/// The snapshots of a volume, or of all if its name is empty.
+pub(super) async fn list(
+    session: &Session,
+    fresh: Freshness,
+    volume: &str,
+    group: Option<u64>,
+) -> Result<Vec<Volume>, Failure> {
+    let (stale, volume, group_id) = (fresh.is_stale(), volume.to_owned(), group.unwrap_or(0));
+    let mut request = SnapshotsRequest { stale, volume, group_id, ..SnapshotsRequest::default() };
+    let mut snapshots = Vec::new();
+    loop {
+        let page = ask!(session, "list snapshots", fresh, SnapshotsClient.list(request.clone()))?;
+        snapshots.extend(page.snapshots);
+        if page.next_after_id == 0 {
+            return Ok(snapshots);
+        }
+        request.after_id = page.next_after_id;
+    }
+}
+
+pub(super) async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<Volume, Failure> {
+    let found = match ask!(session, &format!("find snapshot {name}"), fresh, AdminClient.list_volumes(one(fresh, name)))
+    {
+        Err(failure) if failure.exit() != Exit::NotFound => return Err(failure),
+        // No name asks for all.
+        Ok(reply) if !name.is_empty() => reply.volumes,
+        Ok(_) | Err(_) => Vec::new(),
+    };
+    let volume = only(found, "snapshot", name)?;
+    if volume.snapshot_of == 0 {
+        return Err(Failure::new(Exit::Usage, format!("{name} is a volume, not a snapshot")).remedy("give VOLUME@NAME"));
+    }
+    Ok(volume)
+}
+
+async fn delete(
+    session: &Session,
+    mut names: Vec<String>,
+    group: Option<u64>,
+    args: ConfirmArgs,
+) -> Result<(), Failure> {
+    for name in &names {
+        find(session, FRESH, name).await?;
+    }
+    if group.is_some() {
+        names = list(session, FRESH, "", group).await?.into_iter().map(|snapshot| snapshot.name).collect();
+    }
+    let Some(first) = names.first() else {
+        return Err(Failure::new(Exit::NotFound, "no snapshot is of this group")
+            .remedy("`pflex snapshot list` shows the groups"));
+    };
+    let object = format!("snapshot{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "));
+    if confirm(args, &object, first)? {
+        let request = DeleteSnapshotsRequest { request: None, snapshots: names, group_id: 0 };
+        change!(session, &format!("delete {object}"), SnapshotsClient.delete(request))?;
+        eprintln!("deleted {object}");
+    }
+    Ok(())
+}
+
+async fn restore(args: RestoreArgs, tool: &Tool, session: &Session) -> Result<(), Failure> {
+    let RestoreArgs { snapshot, to, safety_name, while_mapped, confirm } = args;
+    let found = find(session, FRESH, &snapshot).await?;
+    let volume = to.clone().unwrap_or_else(|| volume_of(&found));
+    if !confirm_to(confirm, &format!("replace the content of volume {volume} by that of {snapshot}"), &volume)? {
+        return Ok(());
+    }
+    let what = format!("restore snapshot {snapshot}");
+    let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
+    let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
+    let session = patient(tool, session);
+    let reply = change!(session, &what, SnapshotsClient.restore(request))?;
+    let volume = reply.volume.unwrap_or_default();
+    let record = Record::new(&volume.name)
+        .column("volume", "VOLUME", &volume.name)
+        .column("size_bytes", "SIZE", Value::Bytes(volume.size_bytes))
+        .column("restored_from", "RESTORED FROM", found.name)
+        .column("safety_snapshot", "SAFETY SNAPSHOT", reply.safety_snapshot.map(|safety| safety.name));
+    tool.print(&Document::One(record))
+}
+
+/// One snapshot as an object, several as a list.
+async fn print(tool: &Tool, session: &Session, snapshots: &[Volume]) -> Result<(), Failure> {
+    let mut records = records(session, FRESH, snapshots).await;
+    tool.print(&if records.len() == 1 {
+        Document::One(records.remove(0))
+    } else {
+        Document::List("snapshots", records)
+    })
+}
+
+async fn records(session: &Session, fresh: Freshness, snapshots: &[Volume]) -> Vec<Record> {
+    let mapped = snapshots.iter().any(|snapshot| !snapshot.mappings.is_empty());
+    let clients = if mapped { Names::sdcs(session, fresh).await.unwrap_or_default() } else { Names::default() };
+    snapshots.iter().map(|snapshot| record(snapshot, &clients)).collect()
+}
+
+fn record(snapshot: &Volume, clients: &Names) -> Record {
+    let time = |ms: u64| if ms == 0 { Value::Null } else { Value::Time(ms) };
+    let mapped_to: Vec<String> = snapshot.mappings.iter().map(|mapping| clients.of(mapping.sdc_id)).collect();
+    Record::new(&snapshot.name)
+        .column("name", "NAME", &snapshot.name)
+        .wide("id", "ID", snapshot.id)
+        .detail("volume", "VOLUME", volume_of(snapshot))
+        .column("size_bytes", "SIZE", Value::Bytes(snapshot.size_bytes))
+        .column("created_at", "CREATED", time(snapshot.created_at_ms))
+        .column("group", "GROUP", snapshot.taken_by)
+        .column("writable", "WRITABLE", !snapshot.frozen)
+        .column("protection_ends_at", "PROTECTED UNTIL", time(snapshot.protected_until_ms))
+        .detail("scheduled", "SCHEDULED", snapshot.policy_id != 0)
+        .column("mapped_to", "MAPPED TO", mapped_to)
+}
+
+/// A snapshot that the API gave a plain name has its volume's id only.
+fn volume_of(snapshot: &Volume) -> String {
+    snapshot
+        .name
+        .rsplit_once('@')
+        .map_or_else(|| format!("id:{}", snapshot.snapshot_of), |(volume, _)| volume.to_owned())
+}
