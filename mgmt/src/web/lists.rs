@@ -311,7 +311,10 @@ impl List {
         let known = view.reading.clone().unwrap_or_default();
         let rows = match self {
             Self::Volumes => {
-                let volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
+                let mut volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
+                // A snapshot is on the page of its volume, as long as that is there.
+                let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
+                volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
                 let clients = names_of_clients(&known);
                 volumes.iter().map(|volume| of_volume(volume, &clients, &known)).collect()
             }

@@ -49,7 +49,7 @@ pub(super) async fn of(list: List, name: &str, viewer: &Viewer, known: &Reading)
     }))
 }
 
-fn link(list: List, name: &str) -> Markup {
+pub(super) fn link(list: List, name: &str) -> Markup {
     html! { a href={ (list.path()) "/" (encoded(name)) } { (name) } }
 }
 

@@ -19,6 +19,7 @@ use super::{
     mappings,
     overview::event_list,
     pages::failed,
+    snapshots,
     why::explained,
 };
 use crate::{
@@ -51,6 +52,8 @@ pub(super) async fn object(
     let events = ask!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
     let known = app.monitor.view().reading.clone().unwrap_or_default();
     let mappings = mappings::of(list, &name, &viewer, &known).await;
+    let snapshots = if list == List::Volumes { Some(snapshots::of(&name, &viewer).await) } else { None };
+    let choices: Vec<&str> = snapshots.iter().flatten().flatten().map(|snapshot| snapshot.name.as_str()).collect();
     let body = html! {
         p.crumbs { a href=(list.path()) { (list.title()) } }
         h1 { (name) }
@@ -59,8 +62,9 @@ pub(super) async fn object(
                 div { dt { (title) } dd { (cell.inside()) } }
             } }
         }
-        (forms(Place::Object(list), &name, &viewer, &known, &Typed::new()))
+        (forms(Place::Object(list), &name, &viewer, &known, &Typed::new(), &choices))
         @if let Some(mappings) = mappings { section #mappings data-live { (or_why(mappings)) } }
+        @if let Some(found) = snapshots { section #snapshots data-live { (or_why(found.map(snapshots::table))) } }
         h2 { "Why it is so" }
         section #why data-live { (or_why(explained(&viewer, &object).await)) }
         h2 { "What happened" }

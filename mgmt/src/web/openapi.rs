@@ -80,6 +80,7 @@ fn schema(kind: Kind, label: &str) -> Value {
         | Kind::Secret
         | Kind::Size
         | Kind::Pool
+        | Kind::Snapshot
         | Kind::Client => {
             json!({"type": "string", "description": label})
         }

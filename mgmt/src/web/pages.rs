@@ -52,7 +52,7 @@ pub(super) async fn list(
         } }
         @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
         @if list == List::Members && viewer.may(UserRole::Admin) { (super::backup::offer()) }
-        (forms(Place::List(list), "", &viewer, &known, &typed))
+        (forms(Place::List(list), "", &viewer, &known, &typed, &[]))
         @if list == List::Alerts {
             section #open-alerts data-live aria-label="Open alerts" { (alert_cards(&view.alerts, &viewer)) }
             h2 { "History" }

@@ -9,17 +9,26 @@ use super::{
 use crate::{cluster::Reading, login::Viewer};
 
 /// The forms of a place; nothing for a viewer who may do nothing there. `object` is what the page is about, and `typed` what
-/// is set already.
-pub(crate) fn forms(place: Place, object: &str, viewer: &Viewer, known: &Reading, typed: &Typed) -> Markup {
+/// is set already. `snapshots` are those of a volume.
+pub(crate) fn forms(
+    place: Place,
+    object: &str,
+    viewer: &Viewer,
+    known: &Reading,
+    typed: &Typed,
+    snapshots: &[&str],
+) -> Markup {
     let actions = ACTIONS.iter().filter(|action| action.place == place && viewer.may(action.role));
-    let actions: Vec<_> = actions.collect();
+    let actions: Vec<_> = actions
+        .filter(|action| !snapshots.is_empty() || action.fields.iter().all(|field| field.kind != Kind::Snapshot))
+        .collect();
     html! {
         @if !actions.is_empty() {
             section.actions aria-label="Actions" {
                 @for action in actions {
                     details id={ "do-" (action.path.replace('/', "-")) } {
                         summary { (action.title) }
-                        (form(action, object, viewer, known, typed))
+                        (form(action, object, viewer, known, typed, snapshots))
                     }
                 }
             }
@@ -27,14 +36,14 @@ pub(crate) fn forms(place: Place, object: &str, viewer: &Viewer, known: &Reading
     }
 }
 
-fn form(action: &Action, object: &str, viewer: &Viewer, known: &Reading, typed: &Typed) -> Markup {
+fn form(action: &Action, object: &str, viewer: &Viewer, known: &Reading, typed: &Typed, snapshots: &[&str]) -> Markup {
     let is_grave = action.fields.iter().any(|field| field.kind == Kind::Again);
     html! {
         form method="post" action={ "/do/" (action.path) } {
             p { (action.what) }
             input type="hidden" name="csrf" value=(viewer.csrf());
             @for field in action.fields {
-                (input(field, object, known, typed.get(&(action.path, field.name)).map(String::as_str)))
+                (input(field, object, known, typed.get(&(action.path, field.name)).map(String::as_str), snapshots))
             }
             button class=[is_grave.then_some("grave")] { (action.title) }
         }
@@ -58,7 +67,7 @@ fn one_of<'a>(field: &Field, names: impl Iterator<Item = &'a str>) -> Markup {
     }
 }
 
-fn input(field: &Field, object: &str, known: &Reading, typed: Option<&str>) -> Markup {
+fn input(field: &Field, object: &str, known: &Reading, typed: Option<&str>, snapshots: &[&str]) -> Markup {
     let pools = || known.pools.iter().filter_map(|row| row.pool.as_ref()).map(|pool| pool.name.as_str());
     let clients = || known.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| sdc.name.as_str());
     html! {
@@ -84,6 +93,7 @@ fn input(field: &Field, object: &str, known: &Reading, typed: Option<&str>) -> M
             Kind::Number => label { (field.label) input name=(field.name) type="number" min="0" value="0" required; },
             Kind::Pool => (one_of(field, pools())),
             Kind::Client => (one_of(field, clients())),
+            Kind::Snapshot => (one_of(field, snapshots.iter().copied())),
             Kind::Choice(choices) => label {
                 (field.label)
                 select name=(field.name) { @for (value, label) in choices {
@@ -109,7 +119,7 @@ mod tests {
         let shown = |count| {
             let known = Reading { clients: (0..count).map(client).collect(), ..Reading::default() };
             let field = Field { name: "client", label: "Client", kind: Kind::Client };
-            input(&field, "", &known, None).into_string()
+            input(&field, "", &known, None, &[]).into_string()
         };
         assert!(shown(MOST_CHOICES).contains("<option>client-199</option>"));
         let many = shown(8_192);

@@ -5,6 +5,7 @@ mod form;
 mod given;
 mod people;
 mod perform;
+mod snapshots;
 mod table;
 mod telling;
 

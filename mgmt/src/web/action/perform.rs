@@ -135,6 +135,7 @@ pub(crate) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
             still_may(action, viewer).await?;
             super::telling::perform(verb, app, given).await
         }
+        Verb::Snapshots(verb) => super::snapshots::perform(verb, viewer, given).await,
         Verb::People(verb) => super::people::perform(verb, viewer, given).await,
     }
 }

@@ -27,8 +27,18 @@ pub(crate) enum Verb {
     DisapproveClient,
     TransferLead,
     Acknowledge,
+    Snapshots(SnapshotVerb),
     Telling(TellingVerb),
     People(PeopleVerb),
+}
+
+/// What is done with snapshots and clones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SnapshotVerb {
+    Take,
+    Clone,
+    Restore,
+    Delete,
 }
 
 /// Who is told of alerts.
@@ -83,6 +93,8 @@ pub(crate) enum Kind {
     Number,
     Pool,
     Client,
+    /// One of the volume that the page is about. Without any, the form is left out.
+    Snapshot,
     /// Value and label.
     Choice(&'static [(&'static str, &'static str)]),
 }
@@ -114,6 +126,8 @@ pub(crate) struct Action {
 }
 
 const VOLUME: Field = field("volume", "Volume", Kind::Object);
+const SNAPSHOT: Field = field("snapshot", "Snapshot", Kind::Snapshot);
+const VOLUME_AGAIN: Field = field("again", "Type the name of the volume", Kind::Again);
 const CLIENT: Field = field("client", "Client", Kind::Client);
 const POOL: Field = field("pool", "Pool", Kind::Object);
 const SERVER: Field = field("server", "Server", Kind::Object);
@@ -159,9 +173,21 @@ actions! {
         "Requests beyond the limits wait. 0 is no limit.",
         [VOLUME, CLIENT, field("iops", "Requests per second", Kind::Number), field("bandwidth", "Bytes per second, like 100MiB", Kind::Size)];
     ResizeVolume "volumes/resize" Operator Place::Object(List::Volumes), "Resize",
-        "It grows while it is used; a volume does not shrink.", [VOLUME, field("size", "New size, like 20GiB", Kind::Size)];
+        "It grows while it is used. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB", Kind::Size)];
+    Snapshots(SnapshotVerb::Take) "volumes/snapshot" Operator Place::Object(List::Volumes), "Take a snapshot",
+        "It keeps what the volume has now, and takes space only as the volume changes.",
+        [VOLUME, field("name", "Name of the snapshot", Kind::Text)];
+    Snapshots(SnapshotVerb::Clone) "volumes/clone" Operator Place::Object(List::Volumes), "Clone",
+        "A new volume with the same content, writable at once. To clone a snapshot, open its page.",
+        [VOLUME, field("name", "Name of the new volume", Kind::Text)];
+    Snapshots(SnapshotVerb::Restore) "volumes/restore" Operator Place::Object(List::Volumes), "Restore a snapshot",
+        "The volume gets its content; what it has now is kept as a safety snapshot. Unmap the volume first.",
+        [VOLUME, SNAPSHOT, VOLUME_AGAIN];
+    Snapshots(SnapshotVerb::Delete) "volumes/delete-snapshot" Operator Place::Object(List::Volumes), "Delete a snapshot",
+        "The volume and its other snapshots stay as they are. The space returns in the background.",
+        [VOLUME, SNAPSHOT, VOLUME_AGAIN];
     DeleteVolume "volumes/delete" Operator Place::Object(List::Volumes), "Delete",
-        "All its data is gone, and nothing brings it back.", [VOLUME, field("again", "Type its name", Kind::Again)];
+        "All its data is gone, and nothing brings it back. Its snapshots stay.", [VOLUME, field("again", "Type its name", Kind::Again)];
     Rebalance "pools/rebalance" Operator Place::Object(List::Pools), "Rebalance",
         "Copies move until each device holds its share.", [POOL];
     Scrub "pools/scrub" Operator Place::Object(List::Pools), "Scrub",

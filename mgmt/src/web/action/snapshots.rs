@@ -1,0 +1,54 @@
+//! What operators do with snapshots and clones, from the page of a volume.
+
+use std::time::Duration;
+
+use pflex_proto::pb::{
+    CloneVolumeRequest, CreateSnapshotsRequest, DeleteSnapshotsRequest, RestoreVolumeRequest, SnapshotTarget,
+    snapshots_client::SnapshotsClient,
+};
+
+use super::{Given, Refusal, table::SnapshotVerb as Verb};
+use crate::{cluster::change, login::Viewer};
+
+/// Longer than the MDM tries to take a snapshot, so that the viewer hears why it failed.
+const PATIENCE: Duration = Duration::from_secs(50);
+
+pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
+    let (caller, volume) = (viewer.caller.clone().within(PATIENCE), given.text("volume")?);
+    match verb {
+        Verb::Take => {
+            let name = given.text("name")?;
+            let said = format!("Snapshot {volume}@{name} was taken.");
+            let request =
+                CreateSnapshotsRequest { targets: vec![SnapshotTarget { volume, name }], ..Default::default() };
+            change!(caller, SnapshotsClient.create(request))?;
+            Ok(said)
+        }
+        Verb::Clone => {
+            let request = CloneVolumeRequest { request: None, source: volume.clone(), name: given.text("name")? };
+            let clone = change!(caller, SnapshotsClient.clone_volume(request))?;
+            Ok(format!("Volume {} was made of {volume}.", clone.name))
+        }
+        Verb::Restore => {
+            let snapshot = confirmed(given, &volume)?;
+            let said = format!("Volume {volume} was restored from {snapshot}.");
+            let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
+            let safety = change!(caller, SnapshotsClient.restore(request))?.safety_snapshot.unwrap_or_default();
+            Ok(format!("{said} What it had is in {}.", safety.name))
+        }
+        Verb::Delete => {
+            let snapshot = confirmed(given, &volume)?;
+            let request = DeleteSnapshotsRequest { snapshots: vec![snapshot.clone()], ..Default::default() };
+            change!(caller, SnapshotsClient.delete(request))?;
+            Ok(format!("Snapshot {snapshot} was deleted."))
+        }
+    }
+}
+
+/// The chosen snapshot, once the name of the volume was typed.
+fn confirmed(given: &Given, volume: &str) -> Result<String, Refusal> {
+    if given.text("again")? != volume {
+        return Err(Refusal::Value(format!("what you typed is not “{volume}”, so nothing was changed")));
+    }
+    given.text("snapshot")
+}

@@ -1,0 +1,34 @@
+//! The snapshots of a volume, as a part of its page. Each is a volume with a page of its own.
+
+use maud::{Markup, html};
+use pflex_common::{clock::rfc3339, mdm::MdmError};
+use pflex_proto::pb::{SnapshotsRequest, Volume, snapshots_client::SnapshotsClient};
+
+use super::{lists::List, mappings::link};
+use crate::{cluster::ask, login::Viewer, show};
+
+/// The newest first. All of one volume fit into one answer.
+pub(super) async fn of(volume: &str, viewer: &Viewer) -> Result<Vec<Volume>, MdmError> {
+    let request = SnapshotsRequest { volume: volume.to_owned(), ..Default::default() };
+    Ok(ask!(viewer.caller, SnapshotsClient.list(request))?.snapshots.into_iter().rev().collect())
+}
+
+pub(super) fn table(snapshots: Vec<Volume>) -> Markup {
+    html! {
+        h2 { "Snapshots" }
+        @if snapshots.is_empty() { p.hint { "There are none." } } @else {
+            div.scroll tabindex="0" role="region" aria-label="Snapshots" { table {
+                thead { tr { @for title in ["Name", "Taken", "Size", "Access"] { th scope="col" { (title) } } } }
+                tbody { @for snapshot in &snapshots { tr {
+                    td { (link(List::Volumes, &snapshot.name)) }
+                    td { (rfc3339(snapshot.created_at_ms)) }
+                    td { (show::size(snapshot.size_bytes)) }
+                    td {
+                        @if snapshot.frozen { "read only" } @else { "writable" }
+                        @if snapshot.protected_until_ms != 0 { ", protected until " (rfc3339(snapshot.protected_until_ms)) }
+                    }
+                } } }
+            } }
+        }
+    }
+}
