@@ -106,6 +106,7 @@ fn judge_faults(seed: u64, sdcs: u32, hosts: bool, faults: Faults) {
         most_think_time: Duration::from_millis(20),
         faults,
         look_at_each_copy: false,
+        snapshots: None,
     };
     let outcome = run(&config, &|| false);
     let good = outcome.as_ref().is_ok_and(|verdict| verdict.is_good());

@@ -16,6 +16,7 @@ use clap::Parser;
 use pflex_jepsen::{
     partitions::{CHECKS, Check},
     run::{Config, Faults, HISTORY, judge, run},
+    snapshots::Method,
 };
 
 /// Starts a cluster, reads and writes it while its processes are killed and paused, and says whether every answer can be
@@ -60,6 +61,9 @@ struct Args {
     /// Hurt servers while others are away: IO may stall, but nothing may be lost.
     #[arg(long)]
     rough: bool,
+    /// Also take group snapshots of two more volumes under dependent writes, and check each.
+    #[arg(long)]
+    snapshots: bool,
     /// Only judge this history again.
     #[arg(long, value_name = "FILE", exclusive = true)]
     judge: Option<PathBuf>,
@@ -106,6 +110,7 @@ fn main() -> ExitCode {
                 hosts: args.hosts || !args.check.is_empty(),
                 // After checks of what goes on, one look is enough; random faults are looked at more closely.
                 look_at_each_copy: args.check.is_empty(),
+                snapshots: args.snapshots.then_some(Method::Group),
             };
             let stop = stop_on_signal();
             run(&config, &|| stop.load(Ordering::Relaxed))

@@ -14,6 +14,7 @@ use crate::{
     nbd::NbdClient,
     nemesis::{Nemesis, Round, Schedule},
     partitions::{Check, Outcome, Scene},
+    snapshots::{Method, SnapshotWorkload, Tally},
     workload::{Load, Workload, read_all},
 };
 
@@ -86,6 +87,8 @@ pub struct Config {
     pub faults: Faults,
     /// At the end, reads everything with each server away in turn: both copies of each block are looked at.
     pub look_at_each_copy: bool,
+    /// Also runs the snapshot workload.
+    pub snapshots: Option<Method>,
 }
 
 /// How it went.
@@ -99,13 +102,15 @@ pub struct Verdict {
     pub rounds: usize,
     /// How the checks went that ran.
     pub checks: Vec<Outcome>,
+    /// What the snapshot workload saw, if it ran.
+    pub snapshots: Tally,
 }
 
 impl Verdict {
     /// Whether nothing is wrong.
     pub fn is_good(&self) -> bool {
         let checks = self.checks.iter().all(|outcome| outcome.trouble.is_empty());
-        self.report.findings.is_empty() && self.trouble.is_empty() && checks
+        self.report.findings.is_empty() && self.trouble.is_empty() && self.snapshots.violations.is_empty() && checks
     }
 }
 
@@ -117,6 +122,12 @@ impl fmt::Display for Verdict {
         }
         for finding in &report.findings {
             writeln!(f, "VIOLATION {finding}")?;
+        }
+        for violation in &self.snapshots.violations {
+            writeln!(f, "VIOLATION snapshots: {violation}")?;
+        }
+        if self.snapshots.judged > 0 {
+            writeln!(f, "{} group snapshots kept the promise", self.snapshots.judged)?;
         }
         for trouble in &self.trouble {
             writeln!(f, "TROUBLE {trouble}")?;
@@ -181,6 +192,8 @@ fn hurt_and_judge(
     };
     load.servers = cluster.create_volume(VOLUME, load.volume_bytes())?;
     recorder.fault(format!("seed {}", config.seed));
+    let snapshots =
+        config.snapshots.map(|method| SnapshotWorkload::start(cluster, method, config.seed, recorder)).transpose()?;
     let workload = Workload::start(&load, recorder);
     let schedule = |rough| {
         let schedule = Schedule::new(config.seed, SDS, config.sdcs, rough);
@@ -214,6 +227,7 @@ fn hurt_and_judge(
     // Also when something failed: the answers until then are worth judging.
     let mended = hurt.and_then(|()| nemesis.mend());
     let mut trouble = nemesis.into_trouble();
+    let snapshots = snapshots.map(SnapshotWorkload::stop).unwrap_or_default();
     if let Err(error) = mended {
         trouble.push(format!("the cluster does not heal: {error}"));
         // Clients that wait for it would wait long, and end nothing but unknown.
@@ -227,7 +241,7 @@ fn hurt_and_judge(
         }
     }
     trouble.extend(cluster.panics());
-    Ok(Verdict { report: checker::check(&recorder.events()?)?, trouble, rounds: count, checks: outcomes })
+    Ok(Verdict { report: checker::check(&recorder.events()?)?, trouble, rounds: count, checks: outcomes, snapshots })
 }
 
 /// With each server away in turn, every block is read from where else it is.
@@ -290,5 +304,5 @@ fn until(limit: Duration, mut is_so: impl FnMut() -> bool) -> bool {
 /// When it cannot be read, or is none.
 pub fn judge(history: &Path) -> Result<Verdict, RunError> {
     let report = checker::check(&crate::history::load(history)?)?;
-    Ok(Verdict { report, trouble: Vec::new(), rounds: 0, checks: Vec::new() })
+    Ok(Verdict { report, trouble: Vec::new(), rounds: 0, checks: Vec::new(), snapshots: Tally::default() })
 }

@@ -5,6 +5,7 @@
 //! was checked against the pid file and the command line first ([`process`]), so nobody else is ever hit. When a
 //! [`Cluster`] is dropped all its processes are killed; its directory goes too, unless somebody wants the logs.
 
+mod admin;
 mod hosts;
 pub mod port;
 mod ports;
@@ -20,6 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use admin::Admin;
 pub use process::{Process, Role};
 use rustix::process::Signal;
 
@@ -400,14 +402,18 @@ impl Cluster {
     }
 
     fn pflex(&self, words: &str, more: &[&str]) -> io::Result<Output> {
+        self.admin().0.args(words.split_whitespace()).args(more).stdin(Stdio::null()).output()
+    }
+
+    /// The command line, for another thread.
+    pub fn admin(&self) -> Admin {
         // The administrator's host is the one after all others.
         let mut command = self.binary(|| Host(self.processes().len() as u8));
-        command.args(words.split_whitespace()).args(more).stdin(Stdio::null());
         self.environment(&mut command);
         if self.network.is_some() {
             command.env("PFLEX_MDM", self.members());
         }
-        command.output()
+        Admin(command)
     }
 
     /// The binary, on this host if there are several.

@@ -1,0 +1,24 @@
+//! Runs `pflex` commands from a thread of its own, while the nemesis has the cluster.
+
+use std::process::{Command, Stdio};
+
+/// The administrator's command line, with its host and environment.
+#[derive(Debug)]
+pub struct Admin(pub(super) Command);
+
+impl Admin {
+    /// Runs a command and returns its stdout.
+    ///
+    /// # Errors
+    /// With what it said, when it does not end well.
+    pub fn run(&self, words: &str) -> Result<String, String> {
+        let mut command = Command::new(self.0.get_program());
+        command.args(self.0.get_args()).args(words.split_whitespace()).stdin(Stdio::null());
+        command.env_clear().envs(self.0.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let output = command.output().map_err(|error| format!("run pflex {words}: {error}"))?;
+        if !output.status.success() {
+            return Err(format!("pflex {words}: {}", String::from_utf8_lossy(&output.stderr).trim()));
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+}

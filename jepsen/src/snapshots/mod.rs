@@ -1,0 +1,225 @@
+//! The snapshot workload: chains of dependent writes run across two volumes and all SDCs, while group snapshots are taken, read and
+//! deleted again.
+//!
+//! Each snapshot is judged by `promise` when it is new, and must read the same before it is deleted, after others around it were
+//! merged away. A command that fails must leave the whole group or nothing.
+
+mod chain;
+mod promise;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use crate::{
+    cluster::{Admin, Cluster, ClusterError},
+    history::{Content, Recorder},
+    nbd::{Address, NbdClient},
+    workload::{BLOCK_BYTES, stamp},
+};
+use chain::{CELLS, Cell, Chain, VOLUME_BYTES};
+
+const VOLUMES: [&str; 2] = ["chain-a", "chain-b"];
+const CHAINS: u64 = 3;
+/// Groups that exist at one time.
+const KEPT: usize = 4;
+/// Longer than any round of faults.
+const PATIENCE: Duration = Duration::from_secs(150);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// How the snapshots of the two volumes are taken.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Method {
+    /// By one command.
+    Group,
+    /// A planted bug: one after the other, with writes in between, and judged as a group.
+    OneByOne,
+}
+
+/// What the workload saw.
+#[derive(Debug, Default)]
+pub struct Tally {
+    /// Groups that were taken and judged.
+    pub judged: usize,
+    /// Broken promises.
+    pub violations: Vec<String>,
+}
+
+/// The workload while it runs.
+#[derive(Debug)]
+pub struct SnapshotWorkload {
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<Tally>,
+}
+
+impl SnapshotWorkload {
+    /// Makes its volumes and starts.
+    ///
+    /// # Errors
+    /// When the volumes cannot be made.
+    pub fn start(cluster: &Cluster, method: Method, seed: u64, recorder: &Arc<Recorder>) -> Result<Self, ClusterError> {
+        cluster.create_volume(VOLUMES[0], VOLUME_BYTES)?;
+        let servers = cluster.create_volume(VOLUMES[1], VOLUME_BYTES)?;
+        let (admin, recorder, stop) = (cluster.admin(), Arc::clone(recorder), Arc::new(AtomicBool::new(false)));
+        let chains = (0..CHAINS).map(Chain::new).collect();
+        let taker = Taker { admin, recorder, servers, chains, method, seed, stop: Arc::clone(&stop) };
+        Ok(Self { stop, thread: thread::spawn(move || taker.run()) })
+    }
+
+    /// Ends after the snapshot that is under way, and reads those that are left once more.
+    pub fn stop(self) -> Tally {
+        self.stop.store(true, Ordering::SeqCst);
+        self.thread.join().expect("a workload that panics is a bug here")
+    }
+}
+
+/// The snapshots of both volumes, and what they had in the cells of each chain.
+struct Group {
+    names: [String; 2],
+    cells: Vec<Vec<u64>>,
+}
+
+struct Taker {
+    admin: Admin,
+    recorder: Arc<Recorder>,
+    servers: Vec<Address>,
+    chains: Vec<Chain>,
+    method: Method,
+    seed: u64,
+    stop: Arc<AtomicBool>,
+}
+
+impl Taker {
+    fn run(&self) -> Tally {
+        let (mut tally, done) = (Tally::default(), AtomicBool::new(false));
+        thread::scope(|scope| {
+            for chain in &self.chains {
+                scope.spawn(|| chain.write_until(&done, &self.servers, self.seed));
+            }
+            let outcome = self.take_until_stopped(&mut tally.judged);
+            tally.violations.extend(outcome.err());
+            done.store(true, Ordering::SeqCst);
+        });
+        tally
+    }
+
+    /// Ends at the first violation, which leaves the snapshot to be looked at.
+    fn take_until_stopped(&self, judged: &mut usize) -> Result<(), String> {
+        let mut kept = Vec::new();
+        for round in 0_usize.. {
+            if let Some(group) = self.take(VOLUMES.map(|volume| format!("{volume}@s{round}")))? {
+                *judged += 1;
+                kept.push(group);
+            }
+            if self.stop.load(Ordering::SeqCst) {
+                break;
+            }
+            if kept.len() > KEPT {
+                let group = kept.remove(round % kept.len());
+                self.is_unchanged(&group)?;
+                self.delete(&group)?;
+            }
+        }
+        if *judged == 0 {
+            return Err("no snapshot could be taken".to_owned());
+        }
+        kept.iter().try_for_each(|group| self.is_unchanged(group))
+    }
+
+    fn take(&self, names: [String; 2]) -> Result<Option<Group>, String> {
+        let both = names.join(" ");
+        let before: Vec<u64> = self.chains.iter().map(Chain::acknowledged).collect();
+        self.recorder.fault(format!("snapshot {both}: chains are at {before:?}"));
+        let answer = match self.method {
+            Method::Group => self.admin.run(&format!("snapshot create {both}")),
+            Method::OneByOne => self.take_one_by_one(&names),
+        };
+        if let Err(why) = answer {
+            self.recorder.fault(format!("snapshot {both}: {why}"));
+            let all = persist(|| self.admin.run("snapshot list -o name"))?;
+            match names.iter().filter(|name| all.lines().any(|line| line == *name)).count() {
+                0 => return Ok(None),
+                1 => return Err(format!("only one of {both} exists")),
+                _both => {}
+            }
+        }
+        let after: Vec<u64> = self.chains.iter().map(Chain::issued).collect();
+        for name in &names {
+            persist(|| self.admin.run(&format!("volume map {name} sdc1 --access ro")))?;
+        }
+        let cells = self.read(&names)?;
+        for (chain, cells) in cells.iter().enumerate() {
+            let allowed = before[chain]..=after[chain];
+            promise::check(cells, &allowed)
+                .map_err(|broken| format!("{both}, chain {chain}: {broken}; it has {cells:?}"))?;
+        }
+        Ok(Some(Group { names, cells }))
+    }
+
+    fn take_one_by_one(&self, [first, second]: &[String; 2]) -> Result<String, String> {
+        self.admin.run(&format!("snapshot create {first}"))?;
+        let goal = self.chains[0].issued() + CELLS;
+        persist(|| (self.chains[0].acknowledged() >= goal).then_some(()).ok_or("the chain stands still"))?;
+        self.admin.run(&format!("snapshot create {second}"))
+    }
+
+    fn is_unchanged(&self, group: &Group) -> Result<(), String> {
+        let now = self.read(&group.names)?;
+        if now == group.cells {
+            Ok(())
+        } else {
+            Err(format!("{:?} had {:?}, and now {now:?}", group.names, group.cells))
+        }
+    }
+
+    /// Only a read that fails is tried again; wrong content is a violation at once.
+    fn read(&self, names: &[String; 2]) -> Result<Vec<Vec<u64>>, String> {
+        let mut disks: [Option<NbdClient>; 2] = [None, None];
+        let mut read = |Cell { volume, offset, block }| {
+            let (name, mut data) = (&names[volume], [0; BLOCK_BYTES]);
+            let outcome = persist(|| {
+                let open = || NbdClient::open(self.servers[0].clone(), name, PATIENCE);
+                let mut disk = disks[volume].take().map_or_else(open, Ok)?;
+                disk.read(offset, &mut data).map(|()| disks[volume] = Some(disk))
+            });
+            match outcome.map(|()| stamp::read(self.seed, block, &data)) {
+                Ok(Content::Whole(value)) => Ok(value.0),
+                Ok(Content::Broken(what)) | Err(what) => Err(format!("{name} at {offset}: {what}")),
+            }
+        };
+        self.chains.iter().map(|chain| (0..CELLS).map(|cell| read(chain.cell(cell))).collect()).collect()
+    }
+
+    /// Under faults any step may end without an answer, so the list decides whether it is done.
+    fn delete(&self, Group { names, .. }: &Group) -> Result<(), String> {
+        persist(|| {
+            thread::scope(|scope| {
+                for name in names {
+                    scope.spawn(move || self.admin.run(&format!("volume unmap {name} sdc1 --yes")));
+                }
+            });
+            let Err(why) = self.admin.run(&format!("snapshot delete --yes {}", names.join(" "))) else { return Ok(()) };
+            if self.admin.run("snapshot list -o name")?.lines().any(|line| line == names[0]) {
+                Err(why)
+            } else {
+                Ok(())
+            }
+        })
+    }
+}
+
+/// Tries until the faults let it succeed.
+fn persist<T, E: ToString>(mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, String> {
+    let started = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if started.elapsed() < PATIENCE => thread::sleep(RETRY_PAUSE),
+            outcome => return outcome.map_err(|error| error.to_string()),
+        }
+    }
+}

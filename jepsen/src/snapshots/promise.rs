@@ -1,0 +1,48 @@
+//! Judges one snapshot against one chain of writes. Pure.
+//!
+//! A chain writes the numbers 1, 2, 3, … into its cells in turn, each only after the one before was acknowledged. So the promise
+//! comes to this: the cells are as they were after some write *n*, and *n* lies between the last write that was acknowledged when
+//! the command was sent and the last one that was issued when it returned.
+
+use std::ops::RangeInclusive;
+
+/// A broken promise.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum Violation {
+    #[error("write {0} was acknowledged before the command was sent, and is missing")]
+    Missing(u64),
+    #[error("write {0} was issued after the command had returned, and is in")]
+    Late(u64),
+    #[error("write {newest} is in, but not write {missing}, which was acknowledged before it")]
+    Gap { newest: u64, missing: u64 },
+}
+
+/// Write *n* goes to cell *n* modulo their number; a cell that was never written has 0.
+pub(super) fn check(cells: &[u64], allowed: &RangeInclusive<u64>) -> Result<(), Violation> {
+    let newest = cells.iter().copied().max().unwrap_or(0);
+    if newest < *allowed.start() {
+        return Err(Violation::Missing(*allowed.start()));
+    }
+    if newest > *allowed.end() {
+        return Err(Violation::Late(newest));
+    }
+    let mut last_round = (1..=newest).rev().take(cells.len());
+    let missing = last_round.find(|write| cells[*write as usize % cells.len()] != *write);
+    missing.map_or(Ok(()), |missing| Err(Violation::Gap { newest, missing }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_part_of_the_promise_is_checked() {
+        assert_eq!(check(&[0, 0, 0], &(0..=1)), Ok(()));
+        assert_eq!(check(&[0, 1, 0], &(0..=1)), Ok(()));
+        assert_eq!(check(&[6, 7, 5], &(7..=7)), Ok(()));
+        assert_eq!(check(&[6, 7, 5], &(8..=9)), Err(Violation::Missing(8)));
+        assert_eq!(check(&[6, 7, 5], &(4..=6)), Err(Violation::Late(7)));
+        assert_eq!(check(&[3, 7, 5], &(4..=9)), Err(Violation::Gap { newest: 7, missing: 6 }));
+        assert_eq!(check(&[6, 7, 0], &(4..=9)), Err(Violation::Gap { newest: 7, missing: 5 }));
+    }
+}
