@@ -134,6 +134,7 @@ const TABLE: &[(Need, &[&str])] = &[
             "Work/ListRebuilds",
             "Work/ListSnapshots",
             "Snapshots/List",
+            "Snapshots/Usage",
             "Snapshots/ListSchedules",
             "SdsManagement/Stats",
             "SdcManagement/Stats",

@@ -90,6 +90,15 @@ impl Snapshots for Api {
         shrunk.pop().map(Response::new).ok_or_else(error::odd_answer)
     }
 
+    async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
+        let name = request.into_inner().volume;
+        let usage = |state: &State| {
+            // No server counts yet, so it is never complete.
+            state.volume_by_name(&state.resolve(EntityKind::Volume, &name)).map(|_| pb::VolumeUsageReply::default())
+        };
+        self.read(false, usage).await?.1.map(Response::new).ok_or_else(|| error::not_found("volume", &name))
+    }
+
     async fn set_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::Schedule> {
         let pb::SetScheduleRequest { request, schedule: name, every_minutes, keep, must_be_new } = request.into_inner();
         let body = Body::SetPolicy(proto::SetPolicy { name: name.clone(), every_minutes, keep, must_be_new });

@@ -17,6 +17,7 @@ use super::{
     complete::Of,
     names::{Names, one, only},
     view::ViewArgs,
+    volume::space,
 };
 use crate::{
     client::{Freshness, Session, ask, change},
@@ -130,7 +131,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Show { snapshot, view } => {
             view.show(tool, async || {
                 let snapshot = find(&session, view.freshness(), &snapshot).await?;
-                Ok(Document::One(record(&snapshot, &Names::sdcs(&session, view.freshness()).await?)))
+                let record = record(&snapshot, &Names::sdcs(&session, view.freshness()).await?);
+                Ok(Document::One(space::added(record, &session, view.freshness(), &snapshot).await?))
             })
             .await
         }

@@ -5,6 +5,7 @@ mod chunks;
 mod promise;
 mod record;
 mod serve;
+pub(super) mod space;
 mod unmap;
 
 use std::{
@@ -255,7 +256,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             view.show(tool, async || {
                 let fresh = view.freshness();
                 let volume = find(&session, fresh, "show", &name).await?;
-                Ok(Document::One(Lookup::load(&session, fresh).await?.record(&volume)))
+                let record = Lookup::load(&session, fresh).await?.record(&volume);
+                Ok(Document::One(space::added(record, &session, fresh, &volume).await?))
             })
             .await
         }

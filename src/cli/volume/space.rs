@@ -1,0 +1,31 @@
+//! The space that a volume takes, for `volume show` and `snapshot show`.
+
+use pflex_proto::pb::{Volume, VolumeUsageRequest, snapshots_client::SnapshotsClient};
+
+use crate::{
+    client::{Freshness, Session, ask},
+    error::Failure,
+    output::{Record, Value},
+};
+
+/// Only a leader knows the figures. They are null rather than too low while a server has not counted.
+pub(in crate::cli) async fn added(
+    record: Record,
+    session: &Session,
+    fresh: Freshness,
+    volume: &Volume,
+) -> Result<Record, Failure> {
+    let (what, request) = (format!("show volume {}", volume.name), VolumeUsageRequest { volume: volume.name.clone() });
+    let usage = match fresh {
+        Freshness::Stale => None,
+        Freshness::Linearizable => match ask!(session, &what, fresh, SnapshotsClient.usage(request)) {
+            Err(failure) if failure.is_of_an_unknown_method() => None,
+            usage => Some(usage?).filter(|usage| usage.complete),
+        },
+    };
+    Ok(record
+        .detail("written_bytes", "WRITTEN", usage.map(|usage| Value::Bytes(usage.written_bytes)))
+        .detail("snapshot_bytes", "HELD BY SNAPSHOTS", usage.map(|usage| Value::Bytes(usage.snapshot_bytes)))
+        .detail("tree_bytes", "WHOLE TREE", usage.map(|usage| Value::Bytes(usage.tree_bytes)))
+        .detail("chunks_to_merge", "CHUNKS TO MERGE", usage.map(|usage| usage.chunks_to_merge)))
+}
