@@ -15,6 +15,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/joining.proto",
             "pflex/recovery.proto",
             "pflex/control.proto",
+            "pflex/cuts.proto",
+            "pflex/relocation.proto",
             "pflex/process.proto",
             "pflex/properties.proto",
             "pflex/refused.proto",

@@ -6,6 +6,9 @@
 //! carry a sequence that rises strictly within the session: a captured request cannot be replayed. Requests are answered in
 //! any order.
 
+mod layers;
+
+pub use self::layers::{CHANGES_SINCE, ChangesRequest, CopyRequest, ExecutedWrite};
 use crate::{
     codec::{CodecError, Reader, Wire},
     geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
@@ -18,8 +21,9 @@ use crate::{
 };
 
 /// The newest version of the data protocol that this code speaks. 2 is 1 with trace contexts (`frame::TRACES_SINCE`), 3 is 2 with
-/// [`ZerosRequest`] ([`ZEROS_SINCE`]) and, between copies, writes into spare space, and 4 is 3 with layers between copies.
-pub const PROTOCOL_VERSION: u16 = 4;
+/// [`ZerosRequest`] ([`ZEROS_SINCE`]) and, between copies, writes into spare space, 4 is 3 with layers between copies, and 5 is 4
+/// with [`ChangesRequest`] and [`CopyRequest`].
+pub const PROTOCOL_VERSION: u16 = 5;
 /// The oldest one.
 pub const OLDEST_PROTOCOL_VERSION: u16 = 1;
 
@@ -43,6 +47,8 @@ pub enum Peer {
     Replication(Member),
     /// Leases, on a connection of their own so that bulk data never delays one (S6).
     Lease(Member),
+    /// A primary that copies volumes into their new tree.
+    Move(Member),
 }
 
 impl Wire for Peer {
@@ -61,6 +67,10 @@ impl Wire for Peer {
                 out.push(3);
                 member.encode(out);
             }
+            Self::Move(member) => {
+                out.push(4);
+                member.encode(out);
+            }
         }
     }
 
@@ -69,6 +79,7 @@ impl Wire for Peer {
             1 => Ok(Self::Sdc { sdc: reader.get()?, process: reader.get()? }),
             2 => Ok(Self::Replication(reader.get()?)),
             3 => Ok(Self::Lease(reader.get()?)),
+            4 => Ok(Self::Move(reader.get()?)),
             other => Err(CodecError::BadTag { what: "peer", value: other.into() }),
         }
     }
@@ -506,9 +517,9 @@ mod tests {
     fn two_releases_speak_the_newest_version_that_both_know() {
         assert_eq!(
             [(1, 1), (1, 2), (2, 2), (1, 9), (3, 9)].map(|(oldest, newest)| common_version(oldest, newest)),
-            [Some(1), Some(2), Some(2), Some(4), Some(4)]
+            [Some(1), Some(2), Some(2), Some(5), Some(5)]
         );
-        assert_eq!((common_version(5, 9), common_version(0, 0)), (None, None));
+        assert_eq!((common_version(6, 9), common_version(0, 0)), (None, None));
     }
 
     #[test]

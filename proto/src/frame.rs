@@ -77,10 +77,16 @@ pub enum FrameKind {
     Zeros = 17,
     /// `data::ZerosReply`.
     ZerosReply = 18,
+    /// `data::ChangesRequest`, only to devices that speak `data::CHANGES_SINCE`; answered by an `AllocationReply`.
+    Changes = 19,
+    /// `data::WithToken` of a `ChangesRequest`.
+    ChangesWithToken = 20,
     /// A message between two copies of a placement group; the SDS defines it.
     Replication = 32,
     /// A lease request or grant between two SDSs; the SDS defines it.
     Lease = 33,
+    /// `data::CopyRequest`, payload the data; answered by a `WriteReply`.
+    Copy = 34,
 }
 
 impl FrameKind {
@@ -104,8 +110,11 @@ impl FrameKind {
             16 => Self::AllocationWithToken,
             17 => Self::Zeros,
             18 => Self::ZerosReply,
+            19 => Self::Changes,
+            20 => Self::ChangesWithToken,
             32 => Self::Replication,
             33 => Self::Lease,
+            34 => Self::Copy,
             _ => return None,
         })
     }

@@ -7,9 +7,11 @@
 //! tree does not know is newer than the tree.
 
 mod message;
+mod moving;
 
 use std::collections::BTreeSet;
 
+pub use self::moving::Move;
 use crate::{
     geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
     ids::{ByteOffset, ChunkIndex, LayerId},
@@ -134,10 +136,18 @@ impl Tree {
     /// # Errors
     /// When there is no room for it.
     pub fn grow(&mut self, below: LayerId) -> Result<LayerId, Full> {
+        self.grow_within(below, MAX_WAY)
+    }
+
+    /// [`Self::grow`] with another limit, for layers that join the one below as soon as a shrink or a move is over.
+    ///
+    /// # Errors
+    /// When there is no room for it.
+    pub fn grow_within(&mut self, below: LayerId, longest_way: usize) -> Result<LayerId, Full> {
         if self.node(below).is_none() {
             return Err(Full::NotAlive { layer: below });
         }
-        if self.way(below).count() >= MAX_WAY {
+        if self.way(below).count() >= longest_way {
             return Err(Full::Deep);
         }
         let next = below.0.checked_add(1).map(LayerId).filter(|next| next.0 % RUN != 0 && run_of(*next) >= self.since);
@@ -283,6 +293,11 @@ impl Tree {
             let end = cuts.iter().map(|end| end_in(end)).min()?;
             Some(Merge { from: *from, into: cuts.last().map(|end| end.under), end })
         })
+    }
+
+    /// The layer that a living one stands on.
+    pub fn below(&self, layer: LayerId) -> Option<LayerId> {
+        self.node(layer)?.below
     }
 
     fn node(&self, layer: LayerId) -> Option<&Node> {

@@ -6,12 +6,13 @@ use pflex_proto::{
     geometry::pg_of,
     ids::{
         ChunkIndex, ClusterGeneration, ClusterId, DeviceId, PgId, PgIndex, PoolId, Revision, SdcId, SdsId, VolumeId,
+        VtreeId,
     },
     pb,
     pg::{MalformedMessage, PgConfig},
 };
 
-use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, VolumeInfo};
+use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, VolumeInfo};
 
 /// Everything an SDS or SDC must know, as of one revision. Tables are shared between versions of the map: an update
 /// copies only the part of them that it changes.
@@ -37,6 +38,8 @@ pub struct ClusterMap {
     pub sdcs: Table<SdcId, SdcInfo>,
     /// Volumes by id.
     pub volumes: Table<VolumeId, Arc<VolumeInfo>>,
+    /// Trees with layers by id.
+    pub trees: Table<VtreeId, Arc<TreeInfo>>,
     /// The last volume id that was given out; none if the MDM cannot say what became of those that are not in `volumes`.
     pub last_volume: Option<VolumeId>,
     /// Ids up to it that are not in `volumes` and were not deleted either, from one to another, in order.
@@ -66,6 +69,7 @@ impl ClusterMap {
             pgs: full.pgs,
             sdcs: full.sdcs,
             volumes: full.volumes,
+            trees: full.trees,
             ..pb::MapUpdate::default()
         })?;
         Ok(map)
@@ -84,10 +88,15 @@ impl ClusterMap {
         insert_all(&mut self.sds, update.sds, |sds: SdsInfo| (sds.id, Arc::new(sds)))?;
         insert_all(&mut self.devices, update.devices, |device: DeviceInfo| (device.id, device))?;
         insert_all(&mut self.sdcs, update.sdcs, |sdc: SdcInfo| (sdc.id, sdc))?;
-        // Ids are given out in order, and each is told with its volume.
-        let newest = update.volumes.iter().map(|volume| VolumeId(volume.id)).max();
+        // Ids are given out in order, and each is told with its volume, or with the move whose new tree has it.
+        let targets = update.trees.iter().filter_map(|tree| Some(tree.moving.as_ref()?.to_tree_id));
+        let newest = update.volumes.iter().map(|volume| volume.id).chain(targets).max().map(VolumeId);
         self.last_volume = self.last_volume.map(|last| last.max(newest.unwrap_or_default()));
         insert_all(&mut self.volumes, update.volumes, |volume: VolumeInfo| (volume.id, Arc::new(volume)))?;
+        insert_all(&mut self.trees, update.trees, |tree: TreeInfo| (tree.id, Arc::new(tree)))?;
+        for tree in update.removed_tree_ids {
+            self.trees.remove(&VtreeId(tree));
+        }
         for pg in &update.pgs {
             let config = PgConfig::try_from(pg)?;
             // Epochs only grow (I3): an older configuration can only be a server's mistake.

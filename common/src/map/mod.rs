@@ -2,11 +2,13 @@
 
 mod cluster_map;
 mod kept;
+mod layers;
 mod objects;
 mod table;
 mod watcher;
 
 pub use cluster_map::ClusterMap;
+pub use layers::{TreeInfo, VolumeLayers};
 pub use objects::{Access, DeviceInfo, Limits, Mapping, PoolInfo, SdcInfo, SdsInfo, VolumeInfo};
 pub use table::{Table, TableKey};
 pub use watcher::{Watcher, watch, watch_from};

@@ -11,6 +11,7 @@ use pflex_proto::{
     token::TokenMode,
 };
 
+use super::VolumeLayers;
 use crate::net::Endpoint;
 
 /// A pool.
@@ -129,8 +130,10 @@ pub struct VolumeInfo {
     pub size: ByteCount,
     /// Whose chunks it shares.
     pub vtree: VtreeId,
-    /// Which layer it writes.
+    /// The layer that it was made with, which requests name.
     pub layer: LayerId,
+    /// Where it stands in its tree.
+    pub layers: VolumeLayers,
     /// Tokens of a lower epoch are void (S20).
     pub epoch: VolumeEpoch,
     /// How its IO is authorised.
@@ -237,6 +240,7 @@ impl TryFrom<pb::Volume> for VolumeInfo {
         Ok(Self {
             id: VolumeId(volume.id),
             mappings: mappings.collect(),
+            layers: VolumeLayers::from(&volume),
             name: volume.name,
             pool: PoolId(volume.pool_id),
             size: ByteCount(volume.size_bytes),

@@ -18,7 +18,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Status, service::Interceptor};
 
 use super::{
-    convert::Heard, error, gate, guesses::Guesses, map::MapFeed, promotion::Freezes, refusals::Refusals,
+    convert::Heard, cuts::Servers, error, gate, guesses::Guesses, map::MapFeed, promotion::Freezes, refusals::Refusals,
     switch::Switch, witnesses::Witnesses,
 };
 use crate::{
@@ -73,6 +73,7 @@ struct Inner {
     freezes: Freezes,
     witnesses: Witnesses,
     refusals: Refusals,
+    servers: Servers,
     guesses: Mutex<Guesses>,
     switch: Mutex<Switch>,
     /// From which a request that comes again gets the same random numbers; this process's own.
@@ -105,6 +106,7 @@ impl Api {
             freezes,
             witnesses,
             refusals: Refusals::default(),
+            servers: Servers::default(),
             guesses: Mutex::default(),
             switch: Mutex::default(),
             salt: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
@@ -160,6 +162,11 @@ impl Api {
         &self.0.refusals
     }
 
+    /// What the servers have said of layers, if this member leads.
+    pub(super) fn servers(&self) -> &Servers {
+        &self.0.servers
+    }
+
     /// Who has guessed passwords here.
     pub(super) fn guesses(&self) -> MutexGuard<'_, Guesses> {
         self.0.guesses.lock().expect("no code panics while it holds this lock")
@@ -189,6 +196,9 @@ impl Api {
         self.owns_session(request)?;
         if body.since() > FIRST_VERSION && self.0.group.leader().borrow().leading {
             self.everyone_applies(body.since()).await?;
+        }
+        if let Some(note) = self.unnoted_layer_support(&body) {
+            Box::pin(self.propose(None, note)).await?;
         }
         let command = match request {
             Some(id) if id.client_id != 0 => Command::once(request_of(id), wall_ms(), body),

@@ -10,8 +10,8 @@ use crate::{
     state::{
         MapChange, MapEvent, ObjectRef, State,
         model::{
-            Access, Addresses, Component, Device, Domain, Kind, Mapping, NodeMetadata, OpenCut, Pg, Pool, Registration,
-            Sdc, Sds, Status, TokenMode, Volume, VolumeData, VolumeTree, WritePolicy,
+            Access, Addresses, Component, Device, Domain, Kind, Mapping, NodeMetadata, OpenCut, Pg, Pool, Purpose,
+            Registration, Sdc, Sds, Status, TokenMode, Volume, VolumeData, VolumeTree, WritePolicy,
         },
     },
 };
@@ -173,6 +173,8 @@ pub(crate) fn volume<'a>(
             attempt: cut.attempt,
             from_layer_id: cut.from.get(),
             void: cut.void,
+            hold_from_byte: cut.purpose.holds_from(),
+            must_be_empty: matches!(cut.purpose, Purpose::Shrink { discard_data: false, .. }),
         }),
         frozen: volume.frozen,
         snapshot_of: volume.of.map_or(0, VolumeId::get),
@@ -182,10 +184,6 @@ pub(crate) fn volume<'a>(
         policy_id: volume.tick.map_or(0, |tick| tick.policy.0),
         policy_minute: volume.tick.map_or(0, |tick| tick.minute.0),
     }
-}
-
-fn tree(tree: &VolumeTree) -> pb::Tree {
-    tree.layers.to_message(tree.id, tree.pool, tree.changed)
 }
 
 /// A volume with its mappings.
@@ -213,7 +211,7 @@ pub(crate) fn full_map(state: &State, revision: Revision) -> pb::ClusterMap {
         recovering: state.is_recovering(),
         last_volume_id: last_volume.map(VolumeId::get),
         unaccounted_volumes: unaccounted.unwrap_or_default().iter().map(volume_ids).collect(),
-        trees: state.all_trees().map(tree).collect(),
+        trees: state.all_trees().map(VolumeTree::to_message).collect(),
     }
 }
 
@@ -228,7 +226,7 @@ pub(crate) fn update(revision: Revision, events: &[MapEvent]) -> pb::MapUpdate {
             MapChange::Device(row) => update.devices.push(device(row)),
             MapChange::Pg(row) => update.pgs.push(pg(row)),
             MapChange::Sdc(row) => update.sdcs.push(sdc(row)),
-            MapChange::Tree(row) => update.trees.push(tree(row)),
+            MapChange::Tree(row) => update.trees.push(row.to_message()),
             MapChange::Volume(row, mappings, cut) => update.volumes.push(volume(row, mappings.iter(), *cut)),
             // Watchers of before know no such kind of object.
             MapChange::Removed(ObjectRef::Tree(id)) => update.removed_tree_ids.push(id.get()),

@@ -74,6 +74,9 @@ impl LivenessService for Api {
             let what = format!("{}: another process of it has registered since", report.name);
             return Err(status::status(Reason::StaleEpoch, what));
         }
+        if report.follows_layers {
+            self.servers().note_supporter(component, process);
+        }
         let metrics = report.metrics.into_iter().take(MAX_METRICS);
         let metrics: BTreeMap<String, f64> =
             metrics.filter(|m| m.name.len() <= MAX_METRIC_NAME).map(|metric| (metric.name, metric.value)).collect();

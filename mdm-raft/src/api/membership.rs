@@ -238,8 +238,8 @@ impl Api {
         }
     }
 
-    /// Whether all members will remember that a server keeps layers apart. It is said again with the next start of the
-    /// server, so a member that does not answer now, and may be of an older build, is not made to stop for it.
+    /// Whether all members will remember that a server keeps layers apart. It is noted later if a snapshot needs
+    /// it, so a member that does not answer now, and may be of an older build, is not made to stop for it.
     pub(super) async fn everyone_knows_layers(&self) -> bool {
         let knows = |(_, version): (MdmId, Option<u32>)| version.is_some_and(|version| version >= LAYERS_VERSION);
         // Who does not lead proposes nothing.

@@ -12,6 +12,7 @@ mod backup;
 mod cluster;
 pub(crate) mod context;
 pub(crate) mod convert;
+mod cuts;
 mod discovery;
 mod encryption;
 mod error;
@@ -29,6 +30,7 @@ mod reach;
 mod recovery;
 mod refusals;
 mod refused;
+mod relocation;
 mod sessions;
 mod snapshots;
 mod switch;
@@ -43,16 +45,18 @@ mod witnesses;
 mod work;
 
 pub use context::{Api, Limits};
+pub use cuts::VolumeUsage;
 pub use map::MapFeed;
 use map::MapService;
 
 use pflex_common::telemetry::logs;
 use pflex_proto::{
     pb::{
-        admin_server::AdminServer, cluster_server::ClusterServer, discovery_server::DiscoveryServer,
-        insight_server::InsightServer, joining_server::JoiningServer, liveness_server::LivenessServer,
-        placement_server::PlacementServer, properties_server::PropertiesServer, recovery_server::RecoveryServer,
-        refused_tokens_server::RefusedTokensServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
+        admin_server::AdminServer, cluster_server::ClusterServer, cuts_server::CutsServer,
+        discovery_server::DiscoveryServer, insight_server::InsightServer, joining_server::JoiningServer,
+        liveness_server::LivenessServer, placement_server::PlacementServer, properties_server::PropertiesServer,
+        recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer,
+        relocation_server::RelocationServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
         tokens_server::TokensServer, topology_server::TopologyServer, users_server::UsersServer,
         vitals_server::VitalsServer, work_server::WorkServer,
     },
@@ -66,6 +70,8 @@ use gate::Gate;
 const SMALL_BYTES: usize = 64 << 10;
 /// Of one that takes lists: a batch of 16,384 PG proposals with four members each is under 2 MiB.
 const LIST_BYTES: usize = 4 << 20;
+/// Of what a device has counted: some 40 bytes for each of half a million volumes.
+const CENSUS_BYTES: usize = 32 << 20;
 
 /// The hash of a password that nobody's request brought: a new cluster's first.
 pub(crate) async fn password_hash(password: String) -> Result<String, tonic::Status> {
@@ -81,6 +87,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     let unlisted = roles::unlisted();
     assert!(unlisted.is_empty(), "`pflex_proto::roles` does not say who may call {unlisted:?}");
     tokio::spawn(refusals::tell(api.clone(), api.shutdown().clone()));
+    tokio::spawn(cuts::run(api.clone()));
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(pflex_proto::pb::DESCRIPTORS)
@@ -99,6 +106,8 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         SessionsServer: SMALL_BYTES,
         DiscoveryServer: LIST_BYTES,
         LivenessServer: LIST_BYTES,
+        CutsServer: CENSUS_BYTES,
+        RelocationServer: SMALL_BYTES,
         PlacementServer: LIST_BYTES,
         TokensServer: LIST_BYTES,
         RefusedTokensServer: LIST_BYTES,

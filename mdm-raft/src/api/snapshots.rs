@@ -91,10 +91,18 @@ impl Snapshots for Api {
     }
 
     async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
+        // Only the leader hears what the servers have counted.
+        self.leading()?;
         let name = request.into_inner().volume;
         let usage = |state: &State| {
-            // No server counts yet, so it is never complete.
-            state.volume_by_name(&state.resolve(EntityKind::Volume, &name)).map(|_| pb::VolumeUsageReply::default())
+            let usage = self.usage_of(state, state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?);
+            Some(pb::VolumeUsageReply {
+                complete: usage.complete,
+                written_bytes: usage.written_bytes,
+                tree_bytes: usage.tree_bytes,
+                snapshot_bytes: usage.snapshot_bytes,
+                chunks_to_merge: usage.merge_left_chunks,
+            })
         };
         self.read(false, usage).await?.1.map(Response::new).ok_or_else(|| error::not_found("volume", &name))
     }

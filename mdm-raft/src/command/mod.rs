@@ -57,6 +57,9 @@ impl Body {
             | Self::CreateJoinToken(_)
             | Self::DeleteJoinToken(_)
             | Self::Join(_) => 6,
+            Self::BeginMove(_) | Self::AdvanceMove(_) | Self::AbandonMove(_) | Self::NoteLayerSupport(_) => {
+                SNAPSHOTS_VERSION
+            }
             Self::BeginCut(begin) if begin.options.is_some() => SNAPSHOTS_VERSION,
             Self::SetPolicy(_) | Self::DeleteSnapshots(_) | Self::SetCopies(_) => SNAPSHOTS_VERSION,
             Self::BeginCut(_)

@@ -40,6 +40,8 @@ macro_rules! references {
                 volumes.chain(snapshot).map(|name| (Volume, name)).collect()
             }
             Body::DeleteSnapshots(it) => ($($borrow)+ it.snapshots).into_iter().map(|name| (Volume, name)).collect(),
+            Body::BeginMove(it) => vec![(Volume, $($borrow)+ it.volume), (Pool, $($borrow)+ it.pool)],
+            Body::AbandonMove(it) => vec![(Volume, $($borrow)+ it.volume)],
             Body::ThawSnapshot(it) => vec![(Volume, $($borrow)+ it.snapshot)],
             Body::ProtectSnapshot(it) => vec![(Volume, $($borrow)+ it.snapshot)],
             Body::SetPolicy(it) => vec![(Schedule, $($borrow)+ it.name)],

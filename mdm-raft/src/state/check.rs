@@ -454,7 +454,7 @@ impl State {
         for (id, before, now) in self.volumes.changes() {
             if let (Some(before), Some(now)) = (before, now) {
                 hold!(now.epoch >= before.epoch, "volume {id} went back to an older epoch");
-                hold!(now.pool == before.pool, "volume {id} changed its pool");
+                hold!(now.pool == before.pool || now.vtree > before.vtree, "volume {id} changed its pool");
             }
         }
         self.check_layers_step()

@@ -23,7 +23,13 @@ impl State {
     /// How the cut stands that a volume is in.
     pub fn open_cut_of(&self, volume: &Volume) -> Option<OpenCut> {
         let cut = self.cuts.get(volume.cut?)?;
-        Some(OpenCut { id: cut.id, attempt: cut.attempt, from: cut.closes(volume.id)?, void: cut.void.is_some() })
+        Some(OpenCut {
+            id: cut.id,
+            attempt: cut.attempt,
+            from: cut.closes(volume.id)?,
+            void: cut.void.is_some(),
+            purpose: cut.purpose,
+        })
     }
 
     /// Whether an attempt of a cut is under way that a change of this pool's primaries would end. Between attempts, and
@@ -35,6 +41,7 @@ impl State {
 
     /// What follows for cuts and trees from what the running command has changed.
     pub(super) fn follow_cuts(&mut self, revision: Revision) {
+        self.drop_damaged_moves();
         self.void_attempts();
         self.settle_trees(revision);
     }

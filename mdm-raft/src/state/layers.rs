@@ -37,9 +37,9 @@ impl State {
         !self.trees.is_empty() || !self.policies.is_empty() || !self.known_trees.is_empty()
     }
 
-    /// Whether a pool has a volume with layers.
+    /// Whether a pool has a volume with layers, or one is moving there.
     pub(super) fn is_layered(&self, pool: PoolId) -> bool {
-        self.sums.trees.contains_key(&pool)
+        self.sums.trees.contains_key(&pool) || self.all_moves().any(|(_, moving)| moving.to_pool == pool)
     }
 
     /// The volumes of a tree. One that the running command makes is not among them yet.
@@ -50,13 +50,15 @@ impl State {
         all.filter_map(|volume| self.volumes.get(volume)).filter(move |volume| volume.vtree == id)
     }
 
-    /// The layers that somebody has: volumes as their heads, open cuts as what they close. `over` has let go of that.
+    /// The layers that somebody has: volumes as their heads, open cuts as what they close, a move as what it
+    /// copies. `over` has let go of that.
     fn layers_had(&self, id: VtreeId, over: Option<CutId>) -> BTreeSet<LayerId> {
         let cuts: BTreeSet<CutId> = self.volumes_of_tree(id).filter_map(|volume| volume.cut).collect();
         let cuts = cuts.into_iter().filter(|cut| Some(*cut) != over).filter_map(|cut| self.cuts.get(cut));
         let of_tree = |volume| self.volumes.get(volume).is_some_and(|volume| volume.vtree == id);
         let closed = cuts.flat_map(|cut| &cut.volumes).filter(|one| of_tree(one.volume)).map(|one| one.from);
-        self.volumes_of_tree(id).map(|volume| volume.head).chain(closed).collect()
+        let copied = self.trees.get(id).into_iter().flat_map(|tree| &tree.moving).flat_map(|moving| &moving.closed);
+        self.volumes_of_tree(id).map(|volume| volume.head).chain(closed).chain(copied.copied()).collect()
     }
 
     /// The layers of a tree without those that nobody has.
@@ -78,7 +80,7 @@ impl State {
         // Each restore moves the counter as far; nothing else could.
         let restores = u32::try_from(self.counters().cut.0 / Self::RESTORE_SKIP).unwrap_or(u32::MAX);
         skip_runs(&mut layers, RUNS_SKIPPED.saturating_mul(restores));
-        VolumeTree { id: volume.vtree, pool: volume.pool, changed: Revision(0), layers }
+        VolumeTree { id: volume.vtree, pool: volume.pool, changed: Revision(0), layers, moving: None }
     }
 
     /// Lets trees go of layers that nobody has since the running command, and forgets trees without volumes.

@@ -158,6 +158,8 @@ impl State {
 
     /// Their servers know nothing of them any more, and the layers that they closed are parts of the next ones.
     fn give_up_cuts(&mut self) {
+        let moving: Vec<_> = self.all_moves().map(|(tree, _)| tree.id).collect();
+        moving.into_iter().for_each(|tree| self.drop_move(tree));
         let cuts: Vec<_> = self.cuts.keys().collect();
         cuts.into_iter().for_each(|id| drop(self.cuts.remove(id)));
         let volumes: Vec<_> = self.volumes.values().filter(|volume| volume.cut.is_some()).map(|row| row.id).collect();

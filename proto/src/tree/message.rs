@@ -23,6 +23,7 @@ impl Tree {
             live: self.live.iter().map(node).collect(),
             gone: self.gone.iter().map(gone).collect(),
             ends: self.ends.iter().map(|end| pb::LayersEnd { under: end.under.0, from_byte: end.from.0 }).collect(),
+            moving: None,
         }
     }
 

@@ -122,7 +122,7 @@ fn request(config: &SdcConfig, state: &State, process: ProcessId, addresses: &Ad
         host: Some(host::info()),
         registrations_seen: state.registrations(),
         follows_doubling: true,
-        follows_layers: false,
+        follows_layers: true,
     }
 }
 
@@ -293,6 +293,7 @@ impl Reporting {
                 metrics: metrics(&self.volumes),
                 wall_ms: 0,
                 next_ms: promised_ms,
+                follows_layers: true,
                 unreached: Vec::new(),
             };
             let call = |connection| {

@@ -196,7 +196,8 @@ impl Authority {
         if intent == Intent::Flush {
             return if (io.offset, io.length) != (0, 0) {
                 Err((RefusalCode::BadRange, "a flush has no range".into()))
-            } else if io.pg.pool != volume.pool {
+            } else if io.pg.pool != volume.pool && volume.layers.is_plain() {
+                // One with layers may have moved, and its client may still owe the old pool a flush (S14).
                 Err((RefusalCode::BadRequest, format!("placement group {} is of another pool", io.pg)))
             } else {
                 Ok(())
@@ -224,6 +225,9 @@ impl Authority {
         if ByteOffset(from) < self.token.from || ByteOffset(to) > self.token.to {
             // The volume has grown since: a newer token covers it.
             return Err((RefusalCode::TokenExpired, format!("token {} does not cover {from}..{to}", self.token.id)));
+        }
+        if io.chunk.vtree != volume.vtree && !volume.layers.is_plain() {
+            return Err((RefusalCode::NotReady, "the volume has moved, and one of us has not heard of it yet".into()));
         }
         if io.chunk.vtree != volume.vtree || io.chunk.layer != volume.layer {
             return Err((RefusalCode::BadRequest, "the chunk is not of this volume".into()));

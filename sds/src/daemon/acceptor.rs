@@ -66,7 +66,7 @@ fn is_forbidden(error: &anyhow::Error) -> bool {
 fn speaks_for(member: &Member, greeted: &Peer) -> bool {
     let (part, id) = match greeted {
         Peer::Sdc { sdc, .. } => (Part::Sdc, sdc.get()),
-        Peer::Replication(copy) | Peer::Lease(copy) => (Part::Sds, copy.sds.get()),
+        Peer::Replication(copy) | Peer::Lease(copy) | Peer::Move(copy) => (Part::Sds, copy.sds.get()),
     };
     (member.part, member.id) == (part, id.into())
 }
@@ -113,7 +113,7 @@ mod tests {
         let certified = |part, id| Member { cluster: ClusterId::default(), part, id };
         let copy = ids::Member { device: DeviceId(7), sds: SdsId(2), incarnation: Incarnation(1) };
         let client = Peer::Sdc { sdc: SdcId(2), process: ProcessId::default() };
-        for greeted in [Peer::Replication(copy), Peer::Lease(copy)] {
+        for greeted in [Peer::Replication(copy), Peer::Lease(copy), Peer::Move(copy)] {
             assert!(speaks_for(&certified(Part::Sds, 2), &greeted));
             assert!(!speaks_for(&certified(Part::Sds, 7), &greeted), "another server");
             assert!(!speaks_for(&certified(Part::Sdc, 2), &greeted), "a client is no copy");

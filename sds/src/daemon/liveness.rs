@@ -89,7 +89,7 @@ async fn beats(server: Arc<Server>) {
     let (mut keys, mut pause) = (Vec::new(), PAUSE);
     loop {
         let (endpoint, connection) = server.client.leader_guess();
-        let error = match follow(&server, LivenessClient::new(connection), &mut keys, &mut pause).await {
+        let error = match follow(&server, connection, &mut keys, &mut pause).await {
             Ok(()) => Status::unavailable("the stream ended"),
             Err(error) => error,
         };
@@ -113,10 +113,11 @@ async fn is_superseded(server: &Server) -> bool {
 
 async fn follow(
     server: &Arc<Server>,
-    mut client: LivenessClient<pflex_common::mdm::Connection>,
+    connection: pflex_common::mdm::Connection,
     keys: &mut Vec<u32>,
     pause: &mut Duration,
 ) -> Result<(), Status> {
+    let mut client = LivenessClient::new(connection.clone());
     let (beats, queue) = mpsc::channel(4);
     let answered = Arc::new(Answered(AtomicU64::new(now_ms())));
     let sender = tokio::spawn(beat(Arc::clone(server), beats, Arc::clone(&answered)));
@@ -125,6 +126,7 @@ async fn follow(
     let mut last = MonotonicTime::now();
     let opened = tokio::time::timeout(SILENCE, client.beats(ReceiverStream::new(queue))).await.map_err(silent)?;
     let mut replies = opened?.into_inner();
+    server.leader.send_replace(Some(connection));
     while let Some(reply) = tokio::time::timeout(SILENCE, replies.message()).await.map_err(silent)?? {
         let BeatReply { log_time_ms, term, newest_key_id, key_ids, scrubs, beat_sent_ms, .. } = reply;
         let at = MonotonicTime::now();
@@ -417,6 +419,7 @@ mod tests {
             generation: Default::default(),
             restored: Default::default(),
             leaving: Default::default(),
+            leader: Default::default(),
         });
         let ended = tokio::time::timeout(Duration::from_secs(10), run(Arc::clone(&server))).await;
         assert!(ended.is_ok(), "it went on asking");

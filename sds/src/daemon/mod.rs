@@ -7,6 +7,7 @@
 
 mod acceptor;
 mod config;
+mod cuts;
 mod devices;
 mod health;
 mod identity;
@@ -137,6 +138,8 @@ pub(crate) struct Server {
     pub(crate) restored: CancellationToken,
     /// Cancelled when it stops: no beat is sent after that.
     pub(crate) leaving: CancellationToken,
+    /// The connection on which a leader last took the beats.
+    pub(crate) leader: tokio::sync::watch::Sender<Option<pflex_common::mdm::Connection>>,
 }
 
 impl Server {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pflex_common::mdm::{MdmClient, MdmError, Patience};
 use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PgId, ProcessId},
-    pb::{GroupReport, ReportGroupsRequest, recovery_client::RecoveryClient},
+    pb::{GroupReport, KnownTree, ReportGroupsRequest, recovery_client::RecoveryClient},
 };
 
 use super::devices::OpenDevice;
@@ -18,6 +18,8 @@ use crate::store::RememberedConfig;
 const PART: usize = 1_024;
 /// Volumes in one message: 50 KiB, as a rule.
 const VOLUMES: usize = 16_384;
+/// Bytes of trees with layers in one message. The largest tree has about as many.
+const TREE_BYTES: usize = 512 << 10;
 /// For one part.
 const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
 
@@ -37,8 +39,9 @@ impl Reporter<'_> {
     pub(super) async fn report(&self, OpenDevice { store, opened, .. }: &OpenDevice) -> Result<(), MdmError> {
         let superblock = &opened.superblock;
         let trees: Vec<u64> = store.vtrees().into_iter().map(|tree| tree.0).collect();
+        let layered = in_parts(&opened.trees);
         // An emptied device has nothing to say, and says that.
-        let parts = opened.configs.len().div_ceil(PART).max(trees.len().div_ceil(VOLUMES)).max(1);
+        let parts = opened.configs.len().div_ceil(PART).max(trees.len().div_ceil(VOLUMES)).max(layered.len()).max(1);
         for number in 0..parts {
             let groups = opened.configs.chunks(PART).nth(number).unwrap_or_default();
             let trees = trees.chunks(VOLUMES).nth(number).unwrap_or_default();
@@ -57,7 +60,7 @@ impl Reporter<'_> {
                     sorted_pool_id: opened.sorting.map_or(0, |sorting| sorting.pool.0),
                     vtree_ids: trees.to_vec(),
                     names_vtrees: true,
-                    trees: Vec::new(),
+                    trees: layered.get(number).cloned().unwrap_or_default(),
                 };
                 async move { RecoveryClient::new(connection).report_groups(request).await }
             };
@@ -65,6 +68,23 @@ impl Reporter<'_> {
         }
         Ok(())
     }
+}
+
+/// The trees with layers (L13), in parts that fit into a message.
+fn in_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
+    let (mut parts, mut room): (Vec<Vec<KnownTree>>, usize) = (Vec::new(), 0);
+    for tree in trees {
+        let bytes = prost::Message::encoded_len(tree);
+        match parts.last_mut() {
+            Some(part) if bytes <= room => part.push(tree.clone()),
+            Some(_) | None => {
+                parts.push(vec![tree.clone()]);
+                room = TREE_BYTES;
+            }
+        }
+        room = room.saturating_sub(bytes);
+    }
+    parts
 }
 
 fn message((pg, known): &(PgId, RememberedConfig)) -> GroupReport {

@@ -168,7 +168,7 @@ impl Registration<'_> {
             cluster_id: Vec::new(),
             cluster_generation: 0,
             follows_doubling: true,
-            follows_layers: false,
+            follows_layers: true,
         };
         registration::register(self.client, identity.cluster(), identity.generation(), request).await
     }

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::{
-    Carried, Ended, Reload, SdsConfig, SdsError, Server, acceptor, devices, health, identity::Identity, liveness,
+    Carried, Ended, Reload, SdsConfig, SdsError, Server, acceptor, cuts, devices, health, identity::Identity, liveness,
     planes, registration, registration::Registration, reload, reopen, reports, roster, service, watchdog,
 };
 use crate::{
@@ -79,6 +79,7 @@ pub(super) async fn serve(
         generation,
         restored: CancellationToken::new(),
         leaving: CancellationToken::new(),
+        leader: Default::default(),
     });
 
     let _published = metrics::publish(&server);
@@ -224,6 +225,7 @@ fn start_tasks(
     tasks.spawn(health::sample_rates(Arc::clone(server)));
     tasks.spawn(acceptor::run(Arc::clone(server), data));
     tasks.spawn(liveness::run(Arc::clone(server)));
+    tasks.spawn(cuts::run(Arc::clone(server)));
     tasks.spawn(health::report(Arc::clone(server)));
     tasks.spawn(reports::run(Arc::clone(server), reports));
     tasks

@@ -41,6 +41,9 @@ pub(super) struct Operations {
 
 impl Operations {
     pub(super) fn lookup(&self, client: ClientKey, operation: OperationId) -> Lookup {
+        if client.sdc == ClientKey::MOVE {
+            return Lookup::New;
+        }
         let Some(known) = self.clients.get(&client) else {
             let room = self.clients.len() < MAX_CLIENTS_PER_PG && self.executed < MAX_OPERATIONS_PER_PG;
             return if room { Lookup::New } else { Lookup::TableFull };

@@ -22,8 +22,8 @@ use super::planted::{Bug, Planted};
 use super::primary::{Phase, Primary};
 use super::rooms::Promises;
 use super::types::{
-    ChunkEntry, ClientKey, CoreConfig, EffectTicket, JoinTrouble, Recovered, Refusal, RequestId, Round, ScrubOutcome,
-    Time,
+    ChunkEntry, ClientKey, CoreConfig, EffectTicket, JoinTrouble, OperationSnapshot, Recovered, Refusal, RequestId,
+    Round, ScrubOutcome, Time,
 };
 use super::waits::Waits;
 
@@ -230,6 +230,11 @@ impl<D: Clone> Pg<D> {
             Role::Primary(primary) => primary.join.as_ref().map(Join::demand).unwrap_or_default(),
             Role::Backup(_) | Role::Joiner(_) | Role::Outside | Role::Orphan => Demand::default(),
         }
+    }
+
+    /// The executed operations that clients may send again (S7).
+    pub fn operations(&self) -> OperationSnapshot {
+        self.base.operations.snapshot()
     }
 
     /// Forgets operations of clients that will never ask again, because their volumes are deleted.

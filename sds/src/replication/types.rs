@@ -81,6 +81,11 @@ pub struct ClientKey {
     pub volume: VolumeId,
 }
 
+impl ClientKey {
+    /// No client has this id. A move writes under it, always as operation 0: its writes may run any number of times (L16).
+    pub const MOVE: SdcId = SdcId(0);
+}
+
 /// A piece of a chunk, in bytes from the chunk's start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Extent {

@@ -7,7 +7,8 @@
 
 use pflex_proto::{
     codec::{CodecError, Reader, Wire as _},
-    ids::{ClusterGeneration, DeviceId, Epoch, Member, PgId, VolatilityId},
+    ids::{ClusterGeneration, DeviceId, Epoch, Member, PgId, VolatilityId, VtreeId},
+    pb::KnownTree,
     wire_fields,
 };
 
@@ -68,8 +69,18 @@ impl RememberedConfig {
 impl Store {
     /// Makes configurations durable, all or none; `done` is called once they are. Calls complete in their order.
     pub fn remember(&self, configs: &[(PgId, RememberedConfig)], done: Committed) {
+        self.remember_with_trees(configs, &[], done);
+    }
+
+    /// [`Self::remember`] with trees in the same batch (L13). A tree without a record is forgotten.
+    pub fn remember_with_trees(
+        &self,
+        configs: &[(PgId, RememberedConfig)],
+        trees: &[(VtreeId, Option<KnownTree>)],
+        done: Committed,
+    ) {
         let row = |(pg, known): &(PgId, RememberedConfig)| (Table::Configs, row_key(*pg), Some(known.encode_row()));
-        let batch = Batch { rows: configs.iter().map(row).collect() };
+        let batch = Batch { rows: configs.iter().map(row).chain(trees.iter().map(super::trees::row)).collect() };
         self.commit(batch, done);
     }
 

@@ -15,7 +15,7 @@
 //!
 //! Reading order: `types`, `error`, `superblock`, `ring`, `record`, `chunk`, `pg`, `space`, `meta`, `note`, `config`, `open`,
 //! `recovered`, `apply`, `pipeline`, `checkpoint`, `marks`, `read`, `sort`; of places with layers `layers`, `packed`, `layered`,
-//! `through`, `compact`.
+//! `through`, `compact`, `place`, `trees`.
 
 mod apply;
 mod blocks;
@@ -33,6 +33,7 @@ mod open;
 mod packed;
 mod pg;
 mod pipeline;
+mod place;
 mod read;
 mod record;
 mod recovered;
@@ -43,6 +44,7 @@ mod superblock;
 #[cfg(test)]
 mod tests;
 mod through;
+mod trees;
 mod types;
 
 use std::{
@@ -68,6 +70,7 @@ pub use self::{
     layered::LayerSums,
     meta::{Batch, Committed, LocalDb, MemoryMeta, MetaStore, Rows, Table},
     open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
+    place::{Place, Viewer},
     read::Read,
     sort::{Sorting, was},
     superblock::{Geometry, Superblock},

@@ -16,6 +16,7 @@ use std::{
 use pflex_proto::{
     codec::{CodecError, Reader},
     ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, PgId, SdsId},
+    pb::KnownTree,
 };
 
 use super::{
@@ -86,7 +87,7 @@ pub enum IfIncomplete {
 }
 
 /// What was found.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct OpenReport {
     /// The superblock as it is now: the incarnation is this life's (S2).
     pub superblock: Superblock,
@@ -98,6 +99,8 @@ pub struct OpenReport {
     pub pgs: Vec<PgReport>,
     /// The newest configuration of each group that this device acted in (S19).
     pub configs: Vec<(PgId, RememberedConfig)>,
+    /// The newest record of each tree with layers (L13).
+    pub trees: Vec<KnownTree>,
     /// Into how many groups the chunks are sorted; none: not known.
     pub sorting: Option<Sorting>,
 }
@@ -202,11 +205,12 @@ impl Store {
             recovered => recovered?,
         };
         let configs = known_configs(meta.as_ref(), superblock.uuid)?;
+        let trees = super::trees::load(meta.as_ref(), superblock.uuid)?;
         superblock.sequence += 1;
         // Above every life that has registered, also where files of an earlier one go on.
         superblock.incarnation = superblock.incarnation.max(config.registered).next();
         superblock.write(device.as_ref())?;
-        Self::assemble(device, meta, superblock, recovered, configs)
+        Self::assemble(device, meta, superblock, recovered, configs, trees)
     }
 
     /// What a device has. Nothing is written.
@@ -280,6 +284,7 @@ impl Store {
         superblock: Superblock,
         recovered: Recovered,
         configs: Vec<(PgId, RememberedConfig)>,
+        trees: Vec<KnownTree>,
     ) -> Result<(Self, OpenReport), OpenError> {
         let Recovered { chunks, pgs, sorted, dirty, tail, head, next_record, groups, note } = recovered;
         let layers = chunks.values().filter_map(|(_, stable)| stable.layers.as_ref()).flat_map(|layers| &layers.all);
@@ -324,7 +329,7 @@ impl Store {
         let pgs = store.pgs.iter().map(|(id, pg)| pg_report(*id, pg)).collect();
         let sorting = store.sorting();
         let emptied = superblock.emptied;
-        Ok((store, OpenReport { superblock, emptied, replayed_groups: groups, pgs, configs, sorting }))
+        Ok((store, OpenReport { superblock, emptied, replayed_groups: groups, pgs, configs, trees, sorting }))
     }
 
     /// What is known of a placement group; none: nothing.

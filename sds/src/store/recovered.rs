@@ -128,7 +128,7 @@ impl Recovered {
 
 /// A device of which nothing was noted has nothing to compare with.
 fn known_note(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Note, OpenError> {
-    let row = meta.rows(superblock.uuid, MetaTable::Notes)?.pop();
+    let row = meta.rows(superblock.uuid, MetaTable::Notes)?.into_iter().find(|(key, _)| key.is_empty());
     let note = row.map(|(_, row)| Note::decode_row(&row)).transpose().map_err(codec("note row"))?;
     let generation = superblock.generation;
     Ok(note.filter(|note| note.generation == generation).unwrap_or(Note { generation, batches: 0, group: 0 }))

@@ -1,17 +1,17 @@
 //! Clients: greeting, sessions, requests, answers.
 
 use bytes::Bytes;
-use pflex_common::{clock::MonotonicTime, frames::Frame};
+use pflex_common::{clock::MonotonicTime, frames::Frame, map::ClusterMap};
 use pflex_proto::{
     codec::Wire,
     data::{
-        AllocationReply, AllocationRequest, Checksums, FlushReply, FlushRequest, HelloReply, IoHeader,
+        AllocationReply, AllocationRequest, ChangesRequest, Checksums, FlushReply, FlushRequest, HelloReply, IoHeader,
         OLDEST_PROTOCOL_VERSION, OpenSession, PROTOCOL_VERSION, Peer, ReadReply, ReadRequest, Refusal, RefusalCode,
         SessionOpened, WithToken, WriteKind, WriteReply, WriteRequest, common_version,
     },
     frame::{FrameKind, TraceBytes},
     geometry::BLOCK_SIZE,
-    ids::{ChunkId, LogTime, OperationId, PgId, ProcessId, SdcId},
+    ids::{LogTime, OperationId, PgId, ProcessId, SdcId, Version, VolatilityId, VolumeId},
     token,
 };
 
@@ -19,6 +19,7 @@ use super::{
     command::{Accepted, Report},
     connections::Party,
     effects::copied_if_small,
+    gate::Admitted,
     pending::{Asks, Pending},
     spans::RequestSpan,
     worker::Worker,
@@ -26,13 +27,9 @@ use super::{
 use crate::{
     admission::{Authority, ConnectionId, Flaw, Heard, Intent, Refused, Source, Surroundings},
     payload::Payload,
-    replication::{self, ClientFlush, ClientKey, ClientRead, ClientWrite, Event, Extent, Head, Outcome, RequestId},
+    replication::{self, ClientFlush, ClientKey, ClientWrite, Event, Extent, Head, Outcome, RequestId},
     store,
 };
-
-/// Writes up to this length may use half of the space that is kept spare, in volumes that have data. To delete a file on a full
-/// pool, a file system writes its journal, some of it to places that it never used.
-const SMALL_WRITE: u32 = 256 << 10;
 
 impl Worker {
     /// Answers a greeting, and takes the connection into service if nothing is wrong with it.
@@ -48,7 +45,7 @@ impl Worker {
         } else if version.is_none() {
             let known = format!("{OLDEST_PROTOCOL_VERSION} to {PROTOCOL_VERSION}");
             Some((RefusalCode::WrongVersion, format!("this server speaks versions {known} of the data protocol")))
-        } else if let Peer::Replication(member) | Peer::Lease(member) = hello.peer {
+        } else if let Peer::Replication(member) | Peer::Lease(member) | Peer::Move(member) = hello.peer {
             self.welcome(member).err().map(|why| (RefusalCode::NotReady, why))
         } else {
             None
@@ -57,6 +54,7 @@ impl Worker {
             Peer::Sdc { sdc, process } => Party::Sdc { sdc, process },
             Peer::Replication(member) => Party::Replication(member),
             Peer::Lease(member) => Party::Lease(member),
+            Peer::Move(_) => Party::MoveSource,
         };
         let version = version.unwrap_or(OLDEST_PROTOCOL_VERSION);
         if let Some((code, why)) = wrong {
@@ -78,6 +76,7 @@ impl Worker {
             FrameKind::Read | FrameKind::ReadWithToken => self.on_read(id, &frame),
             FrameKind::Allocation | FrameKind::AllocationWithToken => self.on_allocation(id, &frame),
             FrameKind::Write | FrameKind::WriteWithToken => self.on_write(id, frame),
+            FrameKind::Changes | FrameKind::ChangesWithToken => self.on_changes(id, &frame),
             FrameKind::Flush => self.on_flush(id, &frame),
             FrameKind::Zeros => self.on_zeros(id, &frame),
             FrameKind::Hello
@@ -89,6 +88,7 @@ impl Worker {
             | FrameKind::FlushReply
             | FrameKind::ZerosReply
             | FrameKind::Refusal
+            | FrameKind::Copy
             | FrameKind::Replication
             | FrameKind::Lease => {
                 tracing::warn!(%sdc, kind = ?frame.header.kind, "a client sent a frame that is not a client's; closing");
@@ -128,7 +128,13 @@ impl Worker {
 
     /// Discards requests that are not ordered yet.
     pub(super) fn cancel(&mut self, requests: Vec<(RequestId, PgId)>) {
-        self.events.extend(requests.into_iter().map(|(request, pg)| (pg, Event::Cancel { request })));
+        for (request, pg) in requests {
+            if self.gate.take_out(request) {
+                self.answer(request, Outcome::Refused(replication::Refusal::Cancelled));
+            } else {
+                self.events.push_back((pg, Event::Cancel { request }));
+            }
+        }
     }
 
     fn on_read(&mut self, id: ConnectionId, frame: &Frame) -> Result<(), Refused> {
@@ -141,6 +147,24 @@ impl Worker {
         self.begin_read(id, frame, (&io, token), Asks::Allocation)
     }
 
+    fn on_changes(&mut self, id: ConnectionId, frame: &Frame) -> Result<(), Refused> {
+        let (ChangesRequest { io, since }, token) = unsealed(frame)?;
+        self.begin_read(id, frame, (&io, token), Asks::Changes(since))
+    }
+
+    /// A volume is compared with frozen ones of its own tree.
+    fn may_compare(&self, io: &IoHeader, since: VolumeId) -> Result<(), Refused> {
+        let fits =
+            |map: &ClusterMap| map.volumes.get(&since).map(|base| base.layers.frozen && base.vtree == io.chunk.vtree);
+        if fits(&self.map) == Some(false) || self.map.is_deleted(since) {
+            return Err((RefusalCode::BadRequest, format!("volume {since} is no snapshot of the same tree")).into());
+        }
+        if fits(self.heads.map()) != Some(true) {
+            return Err((RefusalCode::NotReady, format!("this server has not heard of snapshot {since} yet")).into());
+        }
+        Ok(())
+    }
+
     fn begin_read(
         &mut self,
         id: ConnectionId,
@@ -150,9 +174,11 @@ impl Worker {
     ) -> Result<(), Refused> {
         let brings = token.as_deref().map(|token| (token, OperationId(0)));
         let admitted = self.admit(id, io, Intent::Read, brings, frame)?;
-        let request = self.pend(id, admitted, io, (asks, None), frame).0;
-        let read = ClientRead { request, epoch: io.epoch, chunk: io.chunk, head: Head::default(), extent: extent(io) };
-        self.ask(io.pg, request, Event::Read(read));
+        if let Asks::Changes(since) = asks {
+            self.may_compare(io, since)?;
+        }
+        let request = self.pend(id, admitted, io, asks, frame).0;
+        self.submit(request, Admitted { io: *io, write: None });
         Ok(())
     }
 
@@ -194,17 +220,8 @@ impl Worker {
             }
         };
         let needs_space = matches!(kind, replication::WriteKind::Data(_));
-        // S4: space here is set aside before the core orders anything; it does the same at the other copies.
-        let serves = self.slots.get(&io.pg).is_some_and(|slot| slot.core.is_serving());
-        let creates_chunk = needs_space && serves && !self.store.has_unit(io.chunk);
-        let spare = creates_chunk && io.length <= SMALL_WRITE && self.store.has_chunk_of(io.chunk.vtree);
-        if creates_chunk && !self.store.reserve(io.pg, io.chunk, self.kept_from_clients(spare)) {
-            let spare = self.spare_units();
-            let why = format!("device {} has no space for another chunk; {spare} MiB are kept spare", self.own.device);
-            return Err((RefusalCode::NoSpace, why).into());
-        }
-        let creates = creates_chunk.then_some(io.chunk);
-        let (request, trace) = self.pend(id, (sdc, authority), &io, (Asks::Write, creates), &frame);
+        let (request, trace) = self.pend(id, (sdc, authority), &io, Asks::Write, &frame);
+        // Head and space are decided when it has passed the gate.
         let write = ClientWrite {
             request,
             epoch: io.epoch,
@@ -216,12 +233,12 @@ impl Worker {
             extent: extent(&io),
             merge: needs_space && !whole_blocks,
             kind,
-            creates_chunk,
-            spare,
+            creates_chunk: false,
+            spare: false,
             fua: write.fua,
             trace,
         };
-        self.ask(io.pg, request, Event::Write(write));
+        self.submit(request, Admitted { io, write: Some(write) });
         Ok(())
     }
 
@@ -231,7 +248,7 @@ impl Worker {
         let io = &request.io;
         let admitted = self.admit(id, io, Intent::Flush, None, frame)?;
         if self.map.pools.get(&io.pg.pool).is_none_or(|pool| pool.writeback) {
-            let pended = self.pend(id, admitted, io, (Asks::Flush, None), frame).0;
+            let pended = self.pend(id, admitted, io, Asks::Flush, frame).0;
             let flush = ClientFlush { request: pended, epoch: io.epoch, volatility: request.volatility };
             self.ask(io.pg, pended, Event::Flush(flush));
             return Ok(());
@@ -268,7 +285,7 @@ impl Worker {
         connection: ConnectionId,
         (sdc, authority): (SdcId, Authority),
         io: &IoHeader,
-        (asks, creates): (Asks, Option<ChunkId>),
+        asks: Asks,
         frame: &Frame,
     ) -> (RequestId, Option<TraceBytes>) {
         let span = RequestSpan::of(frame);
@@ -281,14 +298,15 @@ impl Worker {
             extent: extent(io),
             asks,
             since: MonotonicTime::now(),
-            creates,
-            authority,
+            creates: None,
+            called_back: false,
+            authority: Some(authority),
             span,
         });
         (request, span.passed_on())
     }
 
-    fn ask(&mut self, pg: PgId, request: RequestId, event: Event<Payload>) {
+    pub(super) fn ask(&mut self, pg: PgId, request: RequestId, event: Event<Payload>) {
         if self.slots.contains_key(&pg) {
             self.events.push_back((pg, event));
         } else {
@@ -297,9 +315,16 @@ impl Worker {
         }
     }
 
+    /// Refuses a pending request that no core has seen.
+    pub(super) fn turn_away(&mut self, request: RequestId, code: RefusalCode, why: String) {
+        let Some(pending) = self.pending.remove(request) else { return };
+        pending.span.end(self.own.device, &pending, || Some(why.clone()));
+        self.refuse(pending.connection, pending.frame_request, code, why, None);
+    }
+
     /// The core's answer to a client.
     pub(super) fn answer(&mut self, request: RequestId, outcome: Outcome<Payload>) {
-        let Some(pending) = self.pending.remove(request) else { return };
+        let Some(pending) = self.pending.remove(request) else { return self.on_piece_read(request, outcome) };
         let (id, request_id) = (pending.connection, pending.frame_request);
         if let Some(chunk) = pending.creates.filter(|chunk| !self.pending.creates(pending.pg, *chunk)) {
             // Used up if the write was ordered; if it was refused, nobody else would free it.
@@ -320,11 +345,12 @@ impl Worker {
             }
             Outcome::Read { data } => {
                 // S20: checked again now that the data is here.
-                if let Err(Refused { code, why, .. }) = pending.authority.is_in_force(self.surroundings()) {
+                let in_force = pending.authority.as_ref().map(|authority| authority.is_in_force(self.surroundings()));
+                if let Some(Err(Refused { code, why, .. })) = in_force {
                     return self.refuse(id, request_id, code, why, None);
                 }
                 self.count(&pending);
-                if pending.asks == Asks::Allocation {
+                if pending.asks != Asks::Read {
                     return self.answer_allocation(&pending, &data);
                 }
                 if is_zeros(&data) {
@@ -338,6 +364,14 @@ impl Worker {
                 };
                 let reply = ReadReply { hole: false, checksums };
                 self.connections.push(id, FrameKind::ReadReply, request_id, &reply, data.data);
+            }
+            Outcome::Refused(replication::Refusal::Cancelled) if pending.called_back => {
+                self.refuse(id, request_id, RefusalCode::NotReady, "the volume has begun a new layer".into(), None);
+            }
+            // L17: what a client never sends again need not be remembered for it.
+            Outcome::Refused(replication::Refusal::OldOperation) if pending.authority.is_none() => {
+                let reply = WriteReply { volatility: VolatilityId::default(), version: Version::ZERO };
+                self.connections.push(id, FrameKind::WriteReply, request_id, &reply, Bytes::new());
             }
             Outcome::Refused(refusal) => {
                 let code = code(refusal);
@@ -356,14 +390,22 @@ impl Worker {
         }
     }
 
-    fn refuse(&mut self, id: ConnectionId, request_id: u64, code: RefusalCode, why: String, config_of: Option<PgId>) {
+    pub(super) fn refuse(
+        &mut self,
+        id: ConnectionId,
+        request_id: u64,
+        code: RefusalCode,
+        why: String,
+        config_of: Option<PgId>,
+    ) {
         let config = config_of.and_then(|pg| self.newest_config(pg)).map(|config| config.as_ref().clone());
         self.connections.push(id, FrameKind::Refusal, request_id, &Refusal { code, config, why }, Bytes::new());
     }
 
     fn count(&mut self, pending: &Pending) {
         use std::sync::atomic::Ordering::Relaxed;
-        let moves = pending.asks != Asks::Allocation;
+        let Some(authority) = &pending.authority else { return };
+        let moves = matches!(pending.asks, Asks::Read | Asks::Write);
         let bytes = if moves { u64::from(pending.extent.length) } else { 0 };
         let counters = &self.counters;
         let (operations, moved, latency) = if pending.asks == Asks::Write {
@@ -375,13 +417,13 @@ impl Worker {
         operations.fetch_add(1, Relaxed);
         moved.fetch_add(bytes, Relaxed);
         self.counters.completed.fetch_add(1, Relaxed);
-        let token = pending.authority.token().id;
+        let token = authority.token().id;
         self.note_use(token, pending.asks == Asks::Write, bytes);
     }
 }
 
 /// Whether whole blocks are all zeros: nothing need travel. Their checksums say at once when they are not.
-fn is_zeros(data: &Payload) -> bool {
+pub(super) fn is_zeros(data: &Payload) -> bool {
     let zero = store::zero_checksums(1)[0];
     !data.checksums.is_empty()
         && data.checksums.iter().all(|checksum| *checksum == zero)
@@ -396,7 +438,10 @@ const fn extent(io: &IoHeader) -> Extent {
 fn unsealed<T: Wire>(frame: &Frame) -> Result<(T, Option<Vec<u8>>), Refused> {
     let brings_token = matches!(
         frame.header.kind,
-        FrameKind::ReadWithToken | FrameKind::WriteWithToken | FrameKind::AllocationWithToken
+        FrameKind::ReadWithToken
+            | FrameKind::WriteWithToken
+            | FrameKind::AllocationWithToken
+            | FrameKind::ChangesWithToken
     );
     if !brings_token {
         return Ok((token::unsealed(&frame.body).map_err(malformed)?, None));
@@ -429,7 +474,7 @@ const fn code(refusal: replication::Refusal) -> RefusalCode {
 mod tests {
     use std::sync::Arc;
 
-    use pflex_proto::ids::VolumeId;
+    use pflex_proto::ids::ChunkId;
 
     use super::*;
     use crate::worker::testing;
@@ -453,7 +498,8 @@ mod tests {
                 asks: Asks::Write,
                 creates: Some(chunk),
                 since: MonotonicTime::now(),
-                authority: crate::admission::test_authority(),
+                authority: Some(crate::admission::test_authority()),
+                called_back: false,
                 span: RequestSpan::default(),
             })
         });

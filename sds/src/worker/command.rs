@@ -1,17 +1,17 @@
 //! What the rest of the process tells a data thread, and what it hears from it.
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::BytesMut;
 use pflex_common::{clock::MonotonicTime, map::ClusterMap, net::data::Leaving};
 use pflex_proto::{
     data::Hello,
     ids::{DeviceId, Epoch, LogTime, Member, PgId},
-    pb::{BadTokens, TokenUse},
+    pb::{BadTokens, CutOrder, LayersReport, TokenUse},
     pg::PgConfig,
     token::Secret,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::scrub::ScrubOrder;
 use crate::replication::Proposal;
@@ -39,6 +39,10 @@ pub(crate) enum Command {
     Secrets(Vec<Secret>),
     /// This device's part in a scrub; none: there is nothing to do.
     Scrub(Option<ScrubOrder>),
+    /// The leader closes or opens the gate of a cut, and takes the answers there.
+    Cut(CutOrder, mpsc::Sender<LayersReport>),
+    /// The revision of the trees that each device goes by (L11).
+    TreesInForce(Arc<HashMap<u32, u64>>),
     /// The MDM refused a proposal for good.
     ProposalRejected { pg: PgId, expected_epoch: Epoch },
     /// The MDM has accepted what this primary proposed in an epoch, and this is what came of it.

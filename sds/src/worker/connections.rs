@@ -7,7 +7,7 @@ use pflex_common::net::data::{self, DataStream};
 use pflex_proto::{
     codec::Wire,
     frame::{FrameKind, TRACES_SINCE, TraceBytes},
-    ids::{Member, ProcessId, SdcId},
+    ids::{DeviceId, Member, ProcessId, SdcId},
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::DropGuard;
@@ -26,9 +26,16 @@ const PEER_INBOX: usize = 1024;
 /// Who is at the other end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Party {
-    Sdc { sdc: SdcId, process: ProcessId },
+    Sdc {
+        sdc: SdcId,
+        process: ProcessId,
+    },
     Replication(Member),
     Lease(Member),
+    /// A device that copies volumes here.
+    MoveSource,
+    /// A device that volumes are copied to.
+    MoveTarget(DeviceId),
 }
 
 /// An open connection.
@@ -56,6 +63,9 @@ pub(super) struct Connections {
     dirty: Vec<ConnectionId>,
     client_inbox: mpsc::Sender<Incoming>,
     peer_inbox: mpsc::Sender<Incoming>,
+    /// In the simulator frames go here, not to sockets.
+    #[cfg(test)]
+    pub(super) tap: Option<Vec<super::sim::SentFrame>>,
 }
 
 /// What comes in on all connections.
@@ -69,8 +79,15 @@ impl Connections {
     pub(super) fn new() -> (Self, Inboxes) {
         let (client_inbox, clients) = mpsc::channel(CLIENT_INBOX);
         let (peer_inbox, peers) = mpsc::channel(PEER_INBOX);
-        let connections =
-            Self { open: HashMap::new(), next: ConnectionId(1), dirty: Vec::new(), client_inbox, peer_inbox };
+        let connections = Self {
+            open: HashMap::new(),
+            next: ConnectionId(1),
+            dirty: Vec::new(),
+            client_inbox,
+            peer_inbox,
+            #[cfg(test)]
+            tap: None,
+        };
         (connections, Inboxes { clients, peers })
     }
 
@@ -85,8 +102,8 @@ impl Connections {
         let id = self.next;
         self.next = ConnectionId(id.0 + 1);
         let inbox = match party {
-            Party::Sdc { .. } => self.client_inbox.clone(),
-            Party::Replication(_) | Party::Lease(_) => self.peer_inbox.clone(),
+            Party::Sdc { .. } | Party::MoveSource => self.client_inbox.clone(),
+            Party::Replication(_) | Party::Lease(_) | Party::MoveTarget(_) => self.peer_inbox.clone(),
         };
         let address = data::peer_of(&stream);
         let outgoing = connection::start(id, stream, leftover, inbox);
@@ -140,6 +157,16 @@ impl Connections {
         message: &impl Wire,
         payload: Bytes,
     ) {
+        #[cfg(test)]
+        if let Some(tap) = &mut self.tap {
+            return tap.push(super::sim::SentFrame {
+                connection: id,
+                kind,
+                request_id,
+                body: message.to_bytes(),
+                payload,
+            });
+        }
         let Some(connection) = self.open.get_mut(&id) else { return };
         let trace = trace.filter(|_| connection.version >= TRACES_SINCE);
         connection.outgoing.push((kind, request_id, trace), message, payload);

@@ -250,7 +250,7 @@ impl Worker {
                 // What was withheld.
                 if let Some(config) = self.map.pgs.get(&pg).cloned() {
                     self.configure_if_concerned(pg, &config);
-                    self.remember();
+                    self.remember(None);
                 }
             }
             Err(error) => tracing::warn!(%pg, %error, "a copy that lost its place is not dropped yet"),

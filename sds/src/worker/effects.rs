@@ -8,7 +8,7 @@ use pflex_proto::{
     codec::Wire as _,
     data::AllocationReply,
     geometry::BLOCK_SIZE,
-    ids::{ChunkId, PgId, Version, VolatilityId},
+    ids::{ChunkId, LayerId, PgId, Version, VolatilityId},
     tree::View,
 };
 
@@ -16,6 +16,7 @@ use super::{
     command::Report,
     convert::{client, cut, difference, hull, operation, run_of, run_of_blocks},
     layers::{Search, changes_of},
+    pending::Asks,
     spans::JournalSpans,
     worker::Worker,
 };
@@ -78,6 +79,9 @@ impl Worker {
                     return self.changed(pg, ticket, Err("an ordered write that is not whole blocks".into()));
                 };
                 let serving = self.slots.get(&pg).is_some_and(|slot| slot.core.is_serving());
+                if !serving && write.layer != LayerId(0) && write.room.is_none() && run.data.is_some() {
+                    self.merge_before_write(write.chunk);
+                }
                 let volatility = self.volatility(pg);
                 let span = JournalSpans::begin(write.trace);
                 let change = store::OrderedWrite {
@@ -158,22 +162,20 @@ impl Worker {
             }
             Effect::Read { request, chunk, view, extent } => {
                 self.resync.application();
-                match BlockRange::around(extent.offset, extent.length) {
-                    Some(range) if self.pending.asks_allocation(request) => {
-                        let written = match view {
-                            None => self.store.written(chunk, range),
-                            Some(view) => self.store.written_through(&view, chunk, range),
-                        };
-                        let reply = AllocationReply { written };
-                        let data = Some(Payload::verified(Bytes::from(reply.to_bytes()), []));
-                        self.events.push_back((pg, Event::ReadDone { request, data }));
-                    }
-                    Some(range) => {
+                let Some(range) = BlockRange::around(extent.offset, extent.length) else {
+                    return self.events.push_back((pg, Event::ReadDone { request, data: None }));
+                };
+                let written = match (self.pending.get(request).map(|pending| pending.asks), view) {
+                    (Some(Asks::Allocation), None) => self.store.written(chunk, range),
+                    (Some(Asks::Allocation), Some(view)) => self.store.written_through(&view, chunk, range),
+                    (Some(Asks::Changes(since)), view) => self.differences(chunk, view.as_deref(), since),
+                    (Some(Asks::Read | Asks::Write | Asks::Flush) | None, view) => {
                         let read = self.read_as_seen(view.as_deref(), chunk, range);
-                        self.fetch(pg, read, Purpose::Read { request, range, extent });
+                        return self.fetch(pg, read, Purpose::Read { request, range, extent });
                     }
-                    None => self.events.push_back((pg, Event::ReadDone { request, data: None })),
-                }
+                };
+                let data = Some(Payload::verified(Bytes::from(AllocationReply { written }.to_bytes()), []));
+                self.events.push_back((pg, Event::ReadDone { request, data }));
             }
             Effect::Merge { request, chunk, view, extent, data } => {
                 match BlockRange::around(extent.offset, extent.length) {

@@ -12,9 +12,9 @@ use std::{
 use pflex_common::{clock::MonotonicTime, histogram::Histogram};
 use pflex_proto::{
     ids::{DeviceId, Member, PgId, Revision},
-    pb::DeviceRates,
+    pb::{DeviceCensus, DeviceLayers, DeviceRates},
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     command::Command,
@@ -97,6 +97,11 @@ pub(crate) struct DeviceCounters {
     pub(crate) unreadable_chunks: AtomicU64,
     /// Map changes up to here are in force and older admissions have drained (S20).
     pub(crate) confirmed: AtomicU64,
+    /// The newest map whose trees and configurations are on disk and with the cores (L2).
+    pub(crate) in_force: watch::Sender<Revision>,
+    /// For the leader, both without the device's id: how far trees and moves are here, and what volumes take.
+    pub(crate) layers: watch::Sender<DeviceLayers>,
+    pub(crate) census: watch::Sender<DeviceCensus>,
     /// Tokens are verified with every generation of the secret up to this one; 0: with none yet.
     pub(crate) newest_key: AtomicU32,
     /// Clients' reads that were answered with data: from admission to answer.

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use pflex_proto::{
+    data::BLOCK_WORDS,
     geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
-    ids::{ChunkId, LayerId, PgId, Version},
-    tree::{Counts, Tree},
+    ids::{ChunkId, LayerId, PgId, Version, VolumeId},
+    tree::{Counts, Tree, View},
 };
 
 use super::{effects::Fetched, worker::Worker};
@@ -141,6 +142,12 @@ impl Worker {
             search.by_block = again;
             drop(fetched.send(Fetched::Searched(search)));
         });
+    }
+
+    /// The blocks of a place in which a volume differs from a snapshot; all of them if that has just been deleted.
+    pub(super) fn differences(&mut self, place: ChunkId, view: Option<&View>, since: VolumeId) -> [u64; BLOCK_WORDS] {
+        let Some((view, base)) = view.zip(self.heads.view(since)) else { return [u64::MAX; BLOCK_WORDS] };
+        self.store.place(place).map(|place| place.differences(view, &base)).unwrap_or_default()
     }
 
     /// The bytes that a living layer has, for another copy.

@@ -1,5 +1,6 @@
 //! Connections between devices that share placement groups: one for replication and one for leases per pair, dialed by
-//! the device with the lower id and used in both directions.
+//! the device with the lower id and used in both directions. While volumes move, each device of the old pool also dials
+//! each one of the new pool.
 
 use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
 
@@ -44,11 +45,22 @@ const MAX_LINK_EVENTS: usize = 64;
 pub(super) struct LinkUp {
     member: Member,
     version: u16,
-    lease: bool,
+    purpose: Purpose,
     stream: DataStream,
     leftover: BytesMut,
     gone: tokio_util::sync::DropGuard,
 }
+
+/// What a link is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Purpose {
+    Replication,
+    Lease,
+    Move,
+}
+
+/// The devices that are being dialed, where, and what ends that.
+type Dialing = HashMap<DeviceId, (Endpoint, CancellationToken)>;
 
 /// Which links are up, and the tasks that dial.
 #[derive(Debug)]
@@ -56,7 +68,9 @@ pub(super) struct Links {
     cluster: ClusterId,
     own: Member,
     up: mpsc::Sender<LinkUp>,
-    dialing: HashMap<DeviceId, (Endpoint, CancellationToken)>,
+    dialing: Dialing,
+    dialing_targets: Dialing,
+    pub(super) targets: HashMap<DeviceId, ConnectionId>,
     replication: HashMap<DeviceId, (Member, ConnectionId)>,
     leases: HashMap<DeviceId, (Member, ConnectionId)>,
 }
@@ -64,43 +78,72 @@ pub(super) struct Links {
 impl Links {
     pub(super) fn new(cluster: ClusterId, own: Member) -> (Self, mpsc::Receiver<LinkUp>) {
         let (up, receiver) = mpsc::channel(MAX_LINK_EVENTS);
-        let links =
-            Self { cluster, own, up, dialing: HashMap::new(), replication: HashMap::new(), leases: HashMap::new() };
+        let links = Self {
+            cluster,
+            own,
+            up,
+            dialing: HashMap::new(),
+            dialing_targets: HashMap::new(),
+            targets: HashMap::new(),
+            replication: HashMap::new(),
+            leases: HashMap::new(),
+        };
         (links, receiver)
     }
 
     /// Dials exactly these peers, of those with a higher id than ours.
     pub(super) fn dial(&mut self, peers: &HashMap<DeviceId, (SdsId, Endpoint)>) {
-        self.dialing.retain(|device, (endpoint, stop)| {
-            let wanted = peers.get(device).is_some_and(|(_, wanted)| wanted == endpoint);
-            if !wanted {
-                stop.cancel();
-            }
-            wanted
-        });
-        for (device, (sds, endpoint)) in peers {
-            if *device <= self.own.device || self.dialing.contains_key(device) {
+        let higher = peers.iter().filter(|(device, _)| **device > self.own.device);
+        let before = std::mem::take(&mut self.dialing);
+        self.dialing = self.redial(before, higher, &[Purpose::Replication, Purpose::Lease]);
+    }
+
+    /// Dials exactly these devices to copy volumes there. Returns the connections to others, which are to be closed.
+    pub(super) fn dial_targets(&mut self, targets: &HashMap<DeviceId, (SdsId, Endpoint)>) -> Vec<ConnectionId> {
+        let before = std::mem::take(&mut self.dialing_targets);
+        self.dialing_targets = self.redial(before, targets.iter(), &[Purpose::Move]);
+        self.targets.iter().filter(|(device, _)| !targets.contains_key(device)).map(|(_, id)| *id).collect()
+    }
+
+    /// The connection on which volumes are copied to a device.
+    pub(super) fn target(&self, device: DeviceId) -> Option<ConnectionId> {
+        self.targets.get(&device).copied()
+    }
+
+    /// Keeps the tasks that dial a wanted device at its present address, starts those that are missing, and ends the rest.
+    fn redial<'a>(
+        &self,
+        mut before: Dialing,
+        wanted: impl Iterator<Item = (&'a DeviceId, &'a (SdsId, Endpoint))>,
+        purposes: &[Purpose],
+    ) -> Dialing {
+        let mut dialing = Dialing::new();
+        for (device, (sds, endpoint)) in wanted {
+            if before.get(device).is_some_and(|(known, _)| known == endpoint) {
+                dialing.extend(before.remove_entry(device));
                 continue;
             }
             let stop = CancellationToken::new();
-            for lease in [false, true] {
+            for purpose in purposes.iter().copied() {
                 let dialer = Dialer {
                     cluster: self.cluster,
                     own: self.own,
                     device: *device,
                     sds: *sds,
                     endpoint: endpoint.clone(),
-                    lease,
+                    purpose,
                     up: self.up.clone(),
                 };
                 tokio::task::spawn_local(stop.clone().run_until_cancelled_owned(dialer.run()));
             }
-            self.dialing.insert(*device, (endpoint.clone(), stop));
+            dialing.insert(*device, (endpoint.clone(), stop));
         }
+        before.values().for_each(|(_, stop)| stop.cancel());
+        dialing
     }
 
     pub(super) fn stop(&mut self) {
-        for (_, stop) in self.dialing.values() {
+        for (_, stop) in self.dialing.values().chain(self.dialing_targets.values()) {
             stop.cancel();
         }
     }
@@ -159,7 +202,7 @@ struct Dialer {
     device: DeviceId,
     sds: SdsId,
     endpoint: Endpoint,
-    lease: bool,
+    purpose: Purpose,
     up: mpsc::Sender<LinkUp>,
 }
 
@@ -171,7 +214,7 @@ impl Dialer {
                 Ok(Ok((member, version, stream, leftover))) => {
                     let gone = CancellationToken::new();
                     let guard = gone.clone().drop_guard();
-                    let up = LinkUp { member, version, lease: self.lease, stream, leftover, gone: guard };
+                    let up = LinkUp { member, version, purpose: self.purpose, stream, leftover, gone: guard };
                     if self.up.send(up).await.is_err() {
                         return;
                     }
@@ -186,7 +229,11 @@ impl Dialer {
 
     async fn greet(&self) -> anyhow::Result<(Member, u16, DataStream, BytesMut)> {
         let stream = dial_data(&self.endpoint, self.sds).await?;
-        let peer = if self.lease { Peer::Lease(self.own) } else { Peer::Replication(self.own) };
+        let peer = match self.purpose {
+            Purpose::Replication => Peer::Replication(self.own),
+            Purpose::Lease => Peer::Lease(self.own),
+            Purpose::Move => Peer::Move(self.own),
+        };
         let hello = Hello {
             oldest: OLDEST_PROTOCOL_VERSION,
             newest: PROTOCOL_VERSION,
@@ -241,7 +288,11 @@ impl Worker {
             // Dropped, and dialed again.
             return tracing::debug!(peer = %link.member, why, "a link is not taken");
         }
-        let party = if link.lease { Party::Lease(link.member) } else { Party::Replication(link.member) };
+        let party = match link.purpose {
+            Purpose::Replication => Party::Replication(link.member),
+            Purpose::Lease => Party::Lease(link.member),
+            Purpose::Move => Party::MoveTarget(link.member.device),
+        };
         self.register((party, link.version), link.stream, link.leftover, Some(link.gone));
     }
 
@@ -255,7 +306,12 @@ impl Worker {
     ) -> ConnectionId {
         let id = self.connections.open((party, version), stream, leftover, gone);
         match party {
-            Party::Sdc { .. } => {}
+            Party::Sdc { .. } | Party::MoveSource => {}
+            Party::MoveTarget(device) => {
+                if let Some(old) = self.links.targets.insert(device, id) {
+                    self.close(old);
+                }
+            }
             Party::Lease(member) => {
                 self.deaths.is_here(member);
                 if let Some((_, old)) = self.links.leases.insert(member.device, (member, id)) {
@@ -280,6 +336,8 @@ impl Worker {
         let Some(party) = self.connections.close(id) else { return };
         match party {
             Party::Sdc { .. } => self.sessions.close(id),
+            Party::MoveSource => {}
+            Party::MoveTarget(_) => self.links.targets.retain(|_, known| *known != id),
             Party::Lease(member) => self.links.lease_down(member, id),
             Party::Replication(member) => {
                 if self.links.replication_down(member, id) {
@@ -302,6 +360,10 @@ impl Worker {
 
     /// To another copy; into the void if there is no link to that life of it.
     pub(super) fn send(&mut self, message: &Message<Payload>) {
+        #[cfg(test)]
+        if let Some(tap) = &mut self.tap {
+            return tap.messages.push(message.clone());
+        }
         let Some(id) = self.links.replication_to(message.to) else { return };
         if let Body::SyncChunk { image, .. } = &message.body {
             let data = image.runs.iter().filter_map(|run| run.fill.data());

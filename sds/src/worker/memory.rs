@@ -1,11 +1,15 @@
-//! Configurations are durable before they are acted in (S19).
+//! Configurations and trees are durable before they are acted in (S19, L13).
 //!
 //! Whoever serves, acknowledges, grants or is filled in an epoch has it on disk. After a restore from backup that decides
 //! which copies hold every acknowledged write, so it is waited for: one small commit for all groups of a map, and nothing
 //! when no group here has changed. Configurations go to the cores in the order in which they came.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    sync::Arc,
+};
 
+use pflex_common::map::ClusterMap;
 use pflex_proto::ids::{ClusterGeneration, PgId};
 use tokio::sync::mpsc;
 
@@ -23,6 +27,14 @@ pub(super) struct Coming {
     to_remember: Vec<(PgId, RememberedConfig)>,
 }
 
+/// What is acted in when a commit is done.
+#[derive(Debug, Default)]
+struct Waiting {
+    events: Vec<(PgId, Event<Payload>)>,
+    /// The map that they are of; none for the answer to a proposal.
+    map: Option<Arc<ClusterMap>>,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Memory {
@@ -32,7 +44,7 @@ pub(super) struct Memory {
     rows: HashSet<PgId>,
     coming: Coming,
     /// Events of maps whose configurations are on the way to disk, oldest first.
-    waiting: VecDeque<Vec<(PgId, Event<Payload>)>>,
+    waiting: VecDeque<Waiting>,
     /// One message for each map in `waiting`.
     done: mpsc::UnboundedSender<Result<(), MetaError>>,
 }
@@ -72,7 +84,7 @@ impl Memory {
 
     /// Configurations whose rows are still on the way to disk go to no core any more: a newer one of each group has come.
     pub(super) fn withdraw(&mut self) {
-        self.waiting.iter_mut().for_each(Vec::clear);
+        self.waiting.iter_mut().for_each(|waiting| *waiting = Waiting::default());
     }
 
     /// The newest configuration of a group that is known here.
@@ -97,24 +109,31 @@ impl Memory {
 }
 
 impl Worker {
-    /// Everything of a map has come.
-    pub(super) fn remember(&mut self) {
+    /// Everything of this map, or of the answer to a proposal, has come.
+    pub(super) fn remember(&mut self, map: Option<Arc<ClusterMap>>) {
         let Coming { events, to_remember } = std::mem::take(&mut self.memory.coming);
-        if to_remember.is_empty() && self.memory.waiting.is_empty() {
-            self.events.extend(events);
-            return;
+        let trees = map.as_ref().map(|map| self.known_trees.follow(map, self.own.device)).unwrap_or_default();
+        if to_remember.is_empty() && trees.is_empty() && self.memory.waiting.is_empty() {
+            return self.act_in(Waiting { events, map });
         }
-        self.memory.waiting.push_back(events);
+        self.memory.waiting.push_back(Waiting { events, map });
         let done = self.memory.done.clone();
         // Nobody receives it when the loop has ended.
-        self.store.remember(&to_remember, Box::new(move |result| drop(done.send(result))));
+        self.store.remember_with_trees(&to_remember, &trees, Box::new(move |result| drop(done.send(result))));
+    }
+
+    fn act_in(&mut self, Waiting { events, map }: Waiting) {
+        match map {
+            Some(map) => self.put_in_force(&map, events),
+            None => self.events.extend(events),
+        }
     }
 
     /// The configurations of the oldest map are on disk.
     pub(super) fn on_remembered(&mut self, result: Result<(), MetaError>) {
-        let events = self.memory.waiting.pop_front().unwrap_or_default();
+        let waiting = self.memory.waiting.pop_front().unwrap_or_default();
         match result {
-            Ok(()) => self.events.extend(events),
+            Ok(()) => self.act_in(waiting),
             // The cores stay in the epochs they know, and the device goes out of service (I8).
             Err(error) => self.store.could_not_remember(error),
         }

@@ -6,18 +6,25 @@
 //! **Invariant:** nothing on the IO path takes a lock or waits for another thread.
 
 mod accounts;
+mod census;
 mod clients;
 mod command;
 mod connection;
 mod connections;
 mod convert;
+mod cuts;
 mod deaths;
 mod departed;
 mod effects;
+mod gate;
 mod handle;
+mod heads;
+mod known_trees;
 mod layers;
 mod links;
 mod memory;
+mod merging;
+mod moves;
 mod orphans;
 #[cfg(test)]
 mod pair;
@@ -28,6 +35,8 @@ mod rates;
 mod renewal;
 mod resync;
 mod scrub;
+#[cfg(test)]
+mod sim;
 mod slot;
 mod sorting;
 mod spans;

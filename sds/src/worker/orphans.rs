@@ -17,7 +17,7 @@ use std::{
 };
 
 use pflex_common::{clock::MonotonicTime, map::ClusterMap};
-use pflex_proto::ids::{ClusterGeneration, Revision, VolumeId, VtreeId};
+use pflex_proto::ids::{ClusterGeneration, Revision, VtreeId};
 
 /// As a cluster is made.
 const FIRST_GENERATION: ClusterGeneration = ClusterGeneration(1);
@@ -44,10 +44,10 @@ impl Orphans {
         if !trusts(map) {
             return;
         }
-        let alive: HashSet<VtreeId> = map.volumes.values().map(|volume| volume.vtree).collect();
-        // Trees and volumes share their numbers.
+        let filling = map.moves().map(|(_, moving)| moving.to_tree);
+        let alive: HashSet<VtreeId> = map.volumes.values().map(|volume| volume.vtree).chain(filling).collect();
         let missing = held.iter().copied().filter(|tree| !alive.contains(tree));
-        let (deleted, unknown): (Vec<_>, Vec<_>) = missing.partition(|tree| map.is_deleted(VolumeId(tree.0)));
+        let (deleted, unknown): (Vec<_>, Vec<_>) = missing.partition(|tree| map.is_tree_deleted(*tree));
         let deleted: HashSet<VtreeId> = deleted.into_iter().collect();
         self.unaccounted = unknown.len();
         self.deleted_since.retain(|tree, _| deleted.contains(tree));

@@ -19,6 +19,8 @@ pub(super) enum Asks {
     Read,
     /// Where there is data. For the core it is a read of the same range, so it is answered by the same rules (S5, S6).
     Allocation,
+    /// In what the volume differs from this snapshot; a read for the core as well.
+    Changes(VolumeId),
     /// A change.
     Write,
     /// That what was acknowledged become durable; of a writeback pool.
@@ -39,8 +41,10 @@ pub(super) struct Pending {
     pub(super) since: MonotonicTime,
     /// The chunk it may create, for which space was set aside here (S4).
     pub(super) creates: Option<ChunkId>,
-    /// Checked again when a read's data is here, and while a write waits to be ordered (S20).
-    pub(super) authority: Authority,
+    /// Checked again when a read's data is here, and while a write waits to be ordered (S20). None: a move writes.
+    pub(super) authority: Option<Authority>,
+    /// It was cancelled because its layer is closed, not because of its session (L6).
+    pub(super) called_back: bool,
     pub(super) span: RequestSpan,
 }
 
@@ -66,6 +70,24 @@ impl PendingRequests {
         self.last
     }
 
+    /// An id above all earlier ones, for a request that nobody outside waits for.
+    pub(super) const fn next_id(&mut self) -> RequestId {
+        self.last.0 += 1;
+        self.last
+    }
+
+    /// Space for a chunk was set aside for an open request (S4).
+    pub(super) fn set_creates(&mut self, id: RequestId, chunk: ChunkId) {
+        if let Some(request) = self.open.get_mut(&id) {
+            request.creates = Some(chunk);
+            *self.creating.entry((request.pg, chunk)).or_default() += 1;
+        }
+    }
+
+    pub(super) fn call_back(&mut self, id: RequestId) {
+        self.open.entry(id).and_modify(|request| request.called_back = true);
+    }
+
     pub(super) fn remove(&mut self, id: RequestId) -> Option<Pending> {
         for (_, waiting) in &mut self.drains {
             waiting.remove(&id);
@@ -87,13 +109,12 @@ impl PendingRequests {
         self.creating.contains_key(&(pg, chunk))
     }
 
-    /// Whether it asks where there is data.
-    pub(super) fn asks_allocation(&self, id: RequestId) -> bool {
-        self.open.get(&id).is_some_and(|request| request.asks == Asks::Allocation)
+    pub(super) fn get(&self, id: RequestId) -> Option<&Pending> {
+        self.open.get(&id)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.open.is_empty()
+    pub(super) fn ids(&self) -> impl ExactSizeIterator<Item = RequestId> {
+        self.open.keys().copied()
     }
 
     /// Requests that `of` chooses, with their placement groups.
@@ -133,7 +154,8 @@ mod tests {
             asks: Asks::Write,
             since: MonotonicTime::default(),
             creates: None,
-            authority: crate::admission::test_authority(),
+            authority: Some(crate::admission::test_authority()),
+            called_back: false,
             span: RequestSpan::default(),
         }
     }

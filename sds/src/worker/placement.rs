@@ -49,9 +49,12 @@ impl Worker {
     pub(super) fn on_reconfigured(&mut self, proposed_in: Epoch, config: PgConfig) {
         let known = self.slots.get(&config.pg).and_then(|slot| slot.config.as_ref());
         let follows = known.is_some_and(|known| known.epoch == proposed_in && config.epoch == proposed_in.next());
-        if follows && !self.map.recovering && self.due_sorting() == Due::Nothing {
+        // L5: a lead comes with a map only, because the heads of volumes have to come with it.
+        let own = Some(self.own.device);
+        let gains_lead = config.primary == own && known.is_some_and(|known| known.primary != own);
+        if follows && !gains_lead && !self.map.recovering && self.due_sorting() == Due::Nothing {
             self.configure_if_concerned(config.pg, &Arc::new(config));
-            self.remember();
+            self.remember(None);
         }
     }
 
@@ -86,7 +89,7 @@ impl Worker {
             self.resync.set_policy(pool.rebuild);
         }
         self.learn_of_deaths();
-        self.remember();
+        self.remember(Some(map));
         self.links.dial(&peers);
     }
 
@@ -123,6 +126,9 @@ impl Worker {
         }
         slot.config = Some(Arc::clone(config));
         slot.joiners.clone_from(&joiners);
+        if config.primary != Some(self.own.device) {
+            self.moves.lead_lost(pg);
+        }
         let writeback = self.map.pools.get(&pg.pool).is_some_and(|pool| pool.writeback);
         let config = replication::CoreConfig {
             pg,
@@ -198,6 +204,10 @@ impl Worker {
             if let Some(old) = before.volumes.get(&id).filter(|_| self.map.is_deleted(id)) {
                 self.orphans.doom(old.vtree);
             }
+        }
+        // What a move had copied when it was called off.
+        for (_, moving) in before.moves().filter(|(_, moving)| self.map.is_tree_deleted(moving.to_tree)) {
+            self.orphans.doom(moving.to_tree);
         }
     }
 }

@@ -60,14 +60,17 @@ impl Worker {
         counters.capacity_bytes.store(u64::from(stats.units_total) * unit, Ordering::Relaxed);
         let free = (stats.units_available + stats.units_refused).min(stats.units_total);
         let used = u64::from(stats.units_total - free);
-        counters.used_bytes.store(used * unit, Ordering::Relaxed);
+        // What merging has freed inside packed units has room for blocks of layers.
+        let unpacked = stats.blocks_packed * u64::from(pflex_proto::geometry::BLOCK_SIZE);
+        counters.used_bytes.store((used * unit).saturating_sub(unpacked), Ordering::Relaxed);
         let spare = self.spare_units() as u64;
         counters.room_bytes.store(u64::from(stats.units_total).saturating_sub(spare) * unit, Ordering::Relaxed);
         counters.free_bytes.store(u64::from(stats.units_available).saturating_sub(spare) * unit, Ordering::Relaxed);
         counters.journal_bytes.store(stats.journal_bytes, Ordering::Relaxed);
         counters.journal_used_bytes.store(stats.journal_used_bytes, Ordering::Relaxed);
         counters.durable_groups.store(stats.durable_groups, Ordering::Relaxed);
-        counters.waiting.store(!self.pending.is_empty(), Ordering::Relaxed);
+        // S23: what waits at the gate does not wait for the device.
+        counters.waiting.store(self.pending.ids().len() > self.gate.len(), Ordering::Relaxed);
         counters.starved.store(stats.units_refused > 0, Ordering::Relaxed);
         counters.full.store(stats.units_available as usize <= self.spare_units(), Ordering::Relaxed);
         if let Some(poison) = self.store.poison() {

@@ -111,6 +111,7 @@ impl Worker {
         let mut effects = Vec::new();
         let groups: Vec<PgId> = self.slots.keys().copied().collect();
         for pg in groups {
+            self.moves.lead_lost(pg);
             let now = self.time();
             let Some(slot) = self.slots.get_mut(&pg) else { continue };
             slot.config = None;

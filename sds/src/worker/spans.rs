@@ -39,6 +39,7 @@ impl RequestSpan {
             let name = match request.asks {
                 Asks::Read => "sds read",
                 Asks::Allocation => "sds allocation",
+                Asks::Changes(_) => "sds changes",
                 Asks::Write => "sds write",
                 Asks::Flush => "sds flush",
             };

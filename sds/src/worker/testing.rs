@@ -22,8 +22,13 @@ pub(crate) fn disk() -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
 
 /// The same of SDS `n`.
 pub(super) fn disk_of(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
+    disk_with(n, 16)
+}
+
+/// The same of another size.
+pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let cluster = CLUSTER;
-    let geometry = Geometry { units: 16, ..Geometry::divide(1 << 30, 0).unwrap() };
+    let geometry = Geometry { units, ..Geometry::divide(1 << 30, 0).unwrap() };
     let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
     let uuid = DeviceUuid::from_bytes([n + 1; 16]);
     let format = FormatConfig { cluster, sds: SdsId(n.into()), uuid, journal_bytes: Some(0) };

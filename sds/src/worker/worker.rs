@@ -19,15 +19,22 @@ use tokio::{
 
 use super::{
     accounts::Accounts,
+    census::Census,
     command::{Command, Report},
     connection::Incoming,
     connections::{Connections, Inboxes, Party},
+    cuts::Closings,
     deaths::{self, Deaths},
     departed::{self, Departed},
     effects::Fetched,
+    gate::Gate,
     handle::DeviceCounters,
+    heads::Heads,
+    known_trees::KnownTrees,
     links::{LinkUp, Links},
     memory::Memory,
+    merging::Merging,
+    moves::Moves,
     orphans::{Orphans, SWEEP_EVERY},
     pending::{Asks, Pending, PendingRequests},
     renewal::Renewal,
@@ -65,8 +72,18 @@ pub(super) struct Worker {
     pub(super) sessions: Sessions,
     pub(super) pending: PendingRequests,
     pub(super) map: Arc<ClusterMap>,
-    /// Of volumes with layers, as the cores were told last; maps have none yet.
+    /// Of volumes with layers, as the cores were told last.
     pub(super) trees: Arc<Trees>,
+    pub(super) known_trees: KnownTrees,
+    pub(super) heads: Heads,
+    pub(super) gate: Gate,
+    pub(super) closings: Closings,
+    pub(super) merging: Merging,
+    pub(super) census: Census,
+    pub(super) moves: Moves,
+    /// In the simulator it has the time, and takes what is sent to other copies.
+    #[cfg(test)]
+    pub(super) tap: Option<super::sim::Tap>,
     pub(super) log_time: LogTimeFollower,
     pub(super) events: VecDeque<(PgId, Event<Payload>)>,
     pub(super) accounts: Accounts,
@@ -128,6 +145,15 @@ impl Worker {
             pending: PendingRequests::default(),
             map: Arc::default(),
             trees: Arc::default(),
+            known_trees: KnownTrees::new(config.opened.trees),
+            heads: Heads::default(),
+            gate: Gate::default(),
+            closings: Closings::new(),
+            merging: Merging::default(),
+            census: Census::default(),
+            moves: Moves::default(),
+            #[cfg(test)]
+            tap: None,
             log_time: LogTimeFollower::default(),
             events: VecDeque::new(),
             accounts: Accounts::default(),
@@ -165,7 +191,8 @@ impl Worker {
         let stopped = loop {
             // A full journal stops new client requests at their sockets, nothing else (S24).
             let takes_clients = self.store.stats().waiting_changes == 0;
-            let pause = self.renewal.pause();
+            let gate = self.heads.expires_at().map(|at| at.since(self.time()));
+            let pause = self.renewal.pause().into_iter().chain(gate).min();
             tokio::select! {
                 biased;
                 command = self.lanes.commands.recv() => match command {
@@ -185,6 +212,7 @@ impl Worker {
                 }
                 _ = tick.tick() => self.on_tick(),
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+                () = tokio::task::yield_now(), if self.moves.has_work() => {}
             }
             self.settle();
             self.sort_if_ready().await;
@@ -216,6 +244,8 @@ impl Worker {
                 self.sessions.set_secrets(secrets);
                 self.counters.newest_key.store(newest, Ordering::Release);
             }
+            Command::Cut(order, leader) => self.on_cut_order(&order, leader),
+            Command::TreesInForce(reported) => self.merging.hear(reported),
             Command::Scrub(order) => self.on_scrub_order(order),
             Command::ProposalRejected { pg, expected_epoch } => {
                 self.events.push_back((pg, Event::ProposalRejected { expected_epoch }));
@@ -261,6 +291,8 @@ impl Worker {
             Party::Sdc { sdc, process } => self.on_client_frame(id, sdc, process, frame),
             Party::Replication(member) => self.on_peer_frame(id, member, &frame),
             Party::Lease(member) => self.on_lease_frame(id, member, &frame),
+            Party::MoveSource => self.on_source_frame(id, &frame),
+            Party::MoveTarget(_) => self.on_target_frame(&frame),
         }
     }
 
@@ -284,8 +316,12 @@ impl Worker {
             self.store.look_for_space();
             self.store.use_rest();
             self.look_for_departed(now);
+            self.compact();
         }
         self.purge();
+        self.merge();
+        self.count_places();
+        self.tick_moves();
         self.scrub_next();
         self.publish();
     }
@@ -293,7 +329,9 @@ impl Worker {
     /// S20: a write that still waits to be ordered when its token has expired is not ordered any more.
     fn discard_expired(&mut self) {
         let Some(log_time) = self.log_time.now(MonotonicTime::now()) else { return };
-        let expired = |pending: &Pending| pending.asks == Asks::Write && pending.authority.token().expires <= log_time;
+        let expired = |pending: &Pending| {
+            pending.asks == Asks::Write && pending.authority.as_ref().is_some_and(|by| by.token().expires <= log_time)
+        };
         let expired = self.pending.matching(expired);
         self.cancel(expired);
     }
@@ -301,6 +339,8 @@ impl Worker {
     /// After every event: decide until nothing is left to decide, then let the sockets have what is queued.
     pub(super) fn settle(&mut self) {
         self.decide();
+        self.advance_cuts();
+        self.advance_moves();
         self.fill_copies();
         if self.renewal.is_wanted() {
             self.ask_for_leases(MonotonicTime::now());
@@ -348,6 +388,10 @@ impl Worker {
     }
 
     pub(super) fn time(&self) -> Time {
+        #[cfg(test)]
+        if let Some(tap) = &self.tap {
+            return tap.now;
+        }
         Time(u64::try_from(MonotonicTime::now().since_boot().as_nanos()).unwrap_or(u64::MAX))
     }
 

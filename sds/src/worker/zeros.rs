@@ -3,20 +3,21 @@
 //! One question for all chunks that this device leads, answered at once from memory. It changes nothing and is answered by the
 //! rules of a read, so it needs no place in an order, and may come twice or late.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
 use pflex_common::frames::Frame;
 use pflex_proto::{
     data::{IoHeader, MAX_ZEROS_CHUNKS, RefusalCode, ZerosReply, ZerosRequest},
     frame::FrameKind,
-    ids::{ChunkId, ChunkIndex},
+    geometry::CHUNK_SIZE,
+    ids::{ChunkId, ChunkIndex, LayerId},
     token,
 };
 
 use super::{clients::malformed, worker::Worker};
 use crate::{
-    admission::{Authority, ConnectionId, Intent, Refused},
+    admission::{Authority, ConnectionId, Intent, Refused, Surroundings},
     replication::ChunkEntry,
 };
 
@@ -33,12 +34,13 @@ impl Worker {
     }
 
     /// Those of so many chunks, the admitted one first, that this device leads and that are zeros.
-    fn zeros(&self, io: &IoHeader, chunks: u32, authority: &Authority) -> Result<ZerosReply, Refused> {
+    fn zeros(&mut self, io: &IoHeader, chunks: u32, authority: &Authority) -> Result<ZerosReply, Refused> {
         let last = chunks.checked_sub(1).and_then(|more| io.chunk.index.0.checked_add(more.into()));
         let Some(last) = last.filter(|_| chunks <= MAX_ZEROS_CHUNKS) else {
             return Err((RefusalCode::BadRange, format!("{chunks} chunks from {} are no range", io.chunk)).into());
         };
-        let now = self.surroundings();
+        let map = Arc::clone(&self.map);
+        let now = Surroundings { map: &map, heard: self.surroundings().heard };
         let volume = authority.is_in_force(now)?;
         let chunk = |index| ChunkId { index: ChunkIndex(index), ..io.chunk };
         // What lies between two chunks that the token allows, it allows too. The last one of a volume may end early.
@@ -49,15 +51,23 @@ impl Worker {
         if self.store.poison().is_some() {
             return Ok(reply);
         }
+        // What would have to wait is not known to be zeros: its writes are sent, and wait.
+        let whole_last = IoHeader { chunk: chunk(last), offset: 0, length: CHUNK_SIZE, ..*io };
+        let Some(head) = self.head_for(&whole_last, true) else { return Ok(reply) };
+        let has_data = |place| match &head.view {
+            None => self.store.has_unit(place),
+            Some(view) => self.store.place(place).is_some_and(|place| place.first_data(view, 0).is_some()),
+        };
         let time = self.time();
         for (nth, chunk) in (0..).zip((io.chunk.index.0..=last).map(chunk)) {
+            let chunk = ChunkId { layer: LayerId(0), ..chunk };
             let slot = self.map.pg_of(volume, chunk.index).and_then(|pg| self.slots.get(&pg));
             let found = || {
                 let entry = self.store.chunk(chunk)?;
                 Some(ChunkEntry { chunk, version: entry.version })
             };
             if let Some(slot) = slot
-                && !self.store.has_unit(chunk)
+                && !has_data(chunk)
                 && slot.core.reads_zeros(time, &self.leases, found())
             {
                 reply.note(nth);
@@ -139,7 +149,7 @@ mod tests {
         ChunkId { vtree: VtreeId(1), index: ChunkIndex(index), ..ChunkId::default() }
     }
 
-    fn ask(worker: &Worker, first: u64, chunks: u32) -> Result<Vec<u32>, RefusalCode> {
+    fn ask(worker: &mut Worker, first: u64, chunks: u32) -> Result<Vec<u32>, RefusalCode> {
         let io = IoHeader {
             session: SessionId(1),
             session_sequence: 1,
@@ -157,13 +167,13 @@ mod tests {
     #[test]
     fn a_primary_names_chunks_without_data_whose_last_write_is_everywhere() {
         let mut worker = worker();
-        assert_eq!(ask(&worker, 0, 8), Ok(vec![]), "nobody knows yet who leads");
+        assert_eq!(ask(&mut worker, 0, 8), Ok(vec![]), "nobody knows yet who leads");
         lead(&mut worker);
-        assert_eq!(ask(&worker, 0, 8), Ok((0..8).collect()));
+        assert_eq!(ask(&mut worker, 0, 8), Ok((0..8).collect()));
         write(&mut worker, 3, 1, Run::data(BlockRange::new(0, 1).unwrap(), vec![1; 4096].into()));
         write(&mut worker, 5, 2, Run::zeros(BlockRange::WHOLE));
-        assert_eq!(ask(&worker, 0, 8), Ok(vec![0, 1, 2, 4, 6, 7]), "3 has data, and 5 is not committed");
-        assert_eq!(ask(&worker, 4, 3), Ok(vec![0, 2]));
+        assert_eq!(ask(&mut worker, 0, 8), Ok(vec![0, 1, 2, 4, 6, 7]), "3 has data, and 5 is not committed");
+        assert_eq!(ask(&mut worker, 4, 3), Ok(vec![0, 2]));
         let chunks = worker.store.stats().chunks;
         assert_eq!(chunks, 2, "asking leaves nothing");
     }
@@ -173,7 +183,7 @@ mod tests {
         let mut worker = worker();
         lead(&mut worker);
         for (first, chunks) in [(0, 0), (0, 9), (7, 2), (1, u32::MAX), (u64::MAX, 2), (0, MAX_ZEROS_CHUNKS + 1)] {
-            assert_eq!(ask(&worker, first, chunks), Err(RefusalCode::BadRange), "{chunks} from {first}");
+            assert_eq!(ask(&mut worker, first, chunks), Err(RefusalCode::BadRange), "{chunks} from {first}");
         }
     }
 }

@@ -53,6 +53,8 @@ struct Feed {
     ring: Mutex<Ring>,
     /// Changes with the ring.
     turns: watch::Sender<u64>,
+    /// The newest update for which applications or a snapshot wait.
+    urgent: watch::Sender<Revision>,
     /// The full map last encoded; good for as long as the ring has all that came after it.
     full: tokio::sync::Mutex<Option<Encoded>>,
     places: Arc<Semaphore>,
@@ -134,6 +136,7 @@ impl MapFeed {
         Self(Arc::new(Feed {
             ring: Mutex::new(Ring::new(complete_after)),
             turns: watch::Sender::new(0),
+            urgent: watch::Sender::default(),
             full: tokio::sync::Mutex::default(),
             places: Arc::new(Semaphore::new(WATCHERS)),
             listings: Semaphore::new(LISTINGS),
@@ -149,8 +152,12 @@ impl MapFeed {
     fn push(&self, update: MapUpdate, leadership: LeadershipMark) {
         let revision = Revision(update.revision);
         let reached = Some(HistoryPoint { revision: update.revision, leadership: leadership.0 });
+        let is_urgent = !update.trees.is_empty();
         let bytes = WatchReply { event: None, updates: vec![update], reached }.encode_to_vec().into();
         self.ring().push(Encoded { revision, bytes });
+        if is_urgent {
+            self.0.urgent.send_replace(revision);
+        }
         self.0.turns.send_modify(|turn| *turn += 1);
     }
 
@@ -174,8 +181,14 @@ impl MapFeed {
     }
 
     /// Changes with every update.
-    pub(super) fn turns(&self) -> watch::Receiver<u64> {
+    pub(in crate::api) fn turns(&self) -> watch::Receiver<u64> {
         self.0.turns.subscribe()
+    }
+
+    /// Returns when a tree has changed after this revision. A cut waits until the servers know that (L2), and so may IO (L15).
+    pub(super) async fn urgent_after(&self, revision: Revision) {
+        // The sender lives as long as this feed.
+        drop(self.0.urgent.subscribe().wait_for(|urgent| *urgent > revision).await);
     }
 
     /// How many watch here.

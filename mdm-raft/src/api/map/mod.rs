@@ -31,6 +31,7 @@ const RETRY_MS: u64 = 100;
 
 impl Api {
     fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Replies>, Status> {
+        let is_server = request.get_ref().kind() == pflex_proto::pb::ComponentKind::Sds;
         let WatchRequest { from_revision, cluster_generation, .. } = request.into_inner();
         self.is_not_older(cluster_generation)?;
         let ours = self.look(|state| state.cluster().map_or(0, |cluster| cluster.generation.get()));
@@ -55,7 +56,7 @@ impl Api {
             return Err(status::overloaded("this member has as many watchers as it takes; ask another one", RETRY_MS));
         };
         let (sender, replies) = reply::channel();
-        tokio::spawn(Watcher::new(sender, self.clone(), from, place).run());
+        tokio::spawn(Watcher::new(sender, self.clone(), from, is_server, place).run());
         Ok(Response::new(replies))
     }
 

@@ -40,6 +40,8 @@ pub(super) struct Watcher {
     sent: Revision,
     /// When updates may be sent again.
     rested: Instant,
+    /// It is a storage server, which gets changes of trees at once.
+    is_server: bool,
     _place: OwnedSemaphorePermit,
 }
 
@@ -47,8 +49,8 @@ pub(super) struct Watcher {
 type End = Option<Status>;
 
 impl Watcher {
-    pub(super) fn new(sender: Sender, api: Api, from: Revision, place: OwnedSemaphorePermit) -> Self {
-        Self { sender, api, sent: from, rested: Instant::now(), _place: place }
+    pub(super) fn new(sender: Sender, api: Api, from: Revision, is_server: bool, place: OwnedSemaphorePermit) -> Self {
+        Self { sender, api, sent: from, rested: Instant::now(), is_server, _place: place }
     }
 
     /// Sends until the client or the server ends.
@@ -73,7 +75,7 @@ impl Watcher {
                     if turned.is_err() {
                         return Ok(());
                     }
-                    tokio::time::sleep_until(self.rested).await;
+                    self.rest().await;
                 },
                 () = self.sender.queue.closed() => return Err(None),
                 _ = progress.tick() => {
@@ -94,6 +96,13 @@ impl Watcher {
                     return Err(Some(Status::unavailable(what)));
                 }
             }
+        }
+    }
+
+    async fn rest(&self) {
+        tokio::select! {
+            () = tokio::time::sleep_until(self.rested) => {}
+            () = self.api.feed().urgent_after(self.sent), if self.is_server => {}
         }
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{ByteCount, ByteOffset, ClientId, ClientSequence, LayerId, PoolId, VolumeId, VtreeId},
-    tree::Full,
+    tree::{Full, MAX_WAY},
 };
 
 use super::{Context, Effect, Refusal, audit::Deed, created, done, double::listed, snapshot::protection, validate};
@@ -37,6 +37,19 @@ impl Growing {
     ) -> Result<LayerId, Refusal> {
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.growing_tree(volume, over));
         tree.layers.grow(below).map_err(|why| tree_is_full(volume, why))
+    }
+
+    /// A volume's head for an attempt. A cut that makes no volume is possible however many snapshots there are.
+    fn next_head(
+        &mut self,
+        state: &State,
+        volume: &Volume,
+        purpose: Purpose,
+        over: Option<CutId>,
+    ) -> Result<LayerId, Refusal> {
+        let longest_way = if purpose.makes_volumes() { MAX_WAY } else { 2 * MAX_WAY };
+        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.growing_tree(volume, over));
+        tree.layers.grow_within(volume.head, longest_way).map_err(|why| tree_is_full(volume, why))
     }
 
     /// The volume no longer sees what lies below its head from `size` on.
@@ -82,14 +95,14 @@ impl Beginning {
         let name = match self.purpose {
             Purpose::Snapshots if self.plain_names => state.new_volume_name(name)?,
             Purpose::Snapshots | Purpose::Tick(_) | Purpose::Restore { .. } => state.new_snapshot_name(volume, name)?,
-            Purpose::Shrink { .. } => String::new(),
+            Purpose::Shrink { .. } | Purpose::Move { .. } => String::new(),
             Purpose::Clones => state.new_volume_name(name)?,
         };
-        if self.names.contains(&name) {
+        if !name.is_empty() && self.names.contains(&name) {
             return Err(validate::invalid(format!("volume {name}"), "the name is given twice; once is enough"));
         }
         state.may_be_cut(volume, self.purpose)?;
-        self.heads.push(self.growing.grow(state, volume, volume.head, None)?);
+        self.heads.push(self.growing.next_head(state, volume, self.purpose, None)?);
         self.names.insert(name.clone());
         self.volumes.push(CutVolume { volume: volume.id, from: volume.head, name });
         Ok(())
@@ -205,6 +218,7 @@ impl State {
                 Purpose::Clones => format!("a clone of it is being made: {}", one.name),
                 Purpose::Snapshots | Purpose::Tick(_) => format!("a snapshot of it is being taken: {}", one.name),
                 Purpose::Restore { snapshot } => format!("is being restored from {}", self.name_of_volume(snapshot)),
+                Purpose::Move { .. } => "is being moved".to_owned(),
                 Purpose::Shrink { size, .. } => format!("is being shrunk to {size} bytes"),
             };
             Deed::new("volume.cut", format!("volume {}", self.name_of_volume(one.volume)), what)
@@ -223,7 +237,7 @@ impl State {
         let (mut growing, mut heads) = (Growing::default(), Vec::with_capacity(cut.volumes.len()));
         for one in &mut cut.volumes {
             let Some(volume) = self.volumes.get(one.volume) else { continue };
-            heads.push((one.volume, growing.grow(self, volume, volume.head, Some(cut.id))?));
+            heads.push((one.volume, growing.next_head(self, volume, cut.purpose, Some(cut.id))?));
             one.from = volume.head;
         }
         growing.finish(self);
@@ -253,7 +267,7 @@ impl State {
                     (growing.grow(self, volume, one.from, None)?, false, None)
                 }
                 Purpose::Snapshots | Purpose::Restore { .. } => (one.from, true, None),
-                Purpose::Shrink { .. } => continue,
+                Purpose::Shrink { .. } | Purpose::Move { .. } => continue,
                 Purpose::Tick(tick) => (one.from, true, Some(tick)),
                 Purpose::Clones => (growing.grow(self, volume, one.from, None)?, false, None),
             };
@@ -275,6 +289,9 @@ impl State {
         let answer = Answer::CutEnded(proto::CutEnded { volume_ids });
         reshaped.into_iter().for_each(|volume| self.volumes.put(volume));
         self.close_cut(context, &cut, answer.clone());
+        if let Purpose::Move { last } = cut.purpose {
+            self.begin_round(&cut, last);
+        }
         if let Purpose::Tick(tick) = cut.purpose {
             let volumes: Vec<VolumeId> = cut.volumes.iter().map(|one| one.volume).collect();
             self.let_surplus_go(context, tick, &volumes);
@@ -318,7 +335,7 @@ impl State {
             let what = match cut.map(|cut| cut.purpose) {
                 Some(Purpose::Restore { .. }) => format!("was not restored: {}", abandon.why),
                 Some(Purpose::Shrink { .. }) => format!("was not shrunk: {}", abandon.why),
-                Some(Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_)) | None => {
+                Some(Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) | Purpose::Move { .. }) | None => {
                     format!("{} was not made: {}", one.name, abandon.why)
                 }
             };
@@ -357,8 +374,12 @@ impl State {
                 "it is a snapshot and never changes; make a clone of it, or let it be written, and take one of that";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
-        self.not_being_cut(volume)?;
-        if !matches!(purpose, Purpose::Clones | Purpose::Shrink { .. })
+        // A move has seen to that itself.
+        if !matches!(purpose, Purpose::Move { .. }) {
+            self.not_being_cut(volume)?;
+        }
+        if purpose.makes_volumes()
+            && purpose != Purpose::Clones
             && self.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME
         {
             return Err(validate::limit(object, MAX_SNAPSHOTS_PER_VOLUME, "snapshots of one volume"));
@@ -366,8 +387,9 @@ impl State {
         self.follows_layers(volume.pool)
     }
 
-    /// Refuses what would disturb the cut that a volume is in.
+    /// Refuses what would disturb the cut or the move that a volume is in.
     pub(super) fn not_being_cut(&self, volume: &Volume) -> Result<(), Refusal> {
+        self.not_being_moved(volume)?;
         if self.cuts.values().any(|cut| cut.purpose == Purpose::Restore { snapshot: volume.id }) {
             let what = "a volume is being restored from it; try again when that is over";
             return Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what));
@@ -392,8 +414,7 @@ impl State {
             return Ok(());
         }
         let what = format!(
-            "it cannot have snapshots or clones while servers do not know them, those of {}; upgrade them first, or \
-             start them again if they were upgraded before the MDMs",
+            "it cannot have snapshots or clones while servers do not know them, those of {}; upgrade them first",
             listed(&names)
         );
         let pool = self.pools.get(pool).map_or_else(String::new, |pool| pool.name.clone());

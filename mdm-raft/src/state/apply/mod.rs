@@ -26,6 +26,7 @@ mod rebuild;
 mod recovery;
 mod refused;
 mod register;
+mod relocate;
 mod rename;
 mod reshape;
 mod scrub;
@@ -228,6 +229,10 @@ impl State {
             Body::RetryCut(retry) => self.retry_cut(context, retry),
             Body::EndCut(end) => self.end_cut(context, end),
             Body::AbandonCut(abandon) => self.abandon_cut(context, abandon),
+            Body::BeginMove(begin) => self.begin_move(context, begin),
+            Body::AdvanceMove(advance) => self.advance_move(context, advance),
+            Body::AbandonMove(abandon) => self.abandon_move(abandon),
+            Body::NoteLayerSupport(note) => self.note_layer_support(note),
             Body::CloneSnapshot(clone) => self.clone_snapshot(context, clone),
             Body::ThawSnapshot(thaw) => self.thaw_snapshot(thaw),
             Body::ProtectSnapshot(protect) => self.protect_snapshot(context, protect),

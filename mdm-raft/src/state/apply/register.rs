@@ -59,6 +59,20 @@ impl State {
         })
     }
 
+    /// A registration forgets that its process knows layers while an MDM is away or of an older release.
+    pub(super) fn note_layer_support(&mut self, note: &proto::NoteLayerSupport) -> Effect {
+        let is_named = |registration: &Option<Registration>| {
+            registration.as_ref().is_some_and(|it| note.process_ids.iter().any(|id| id == it.process.as_bytes()))
+        };
+        let follow =
+            |registration: &mut Option<Registration>| registration.iter_mut().for_each(|it| it.follows_layers = true);
+        let servers: Vec<_> = self.sds.values().filter(|sds| is_named(&sds.registration)).map(|sds| sds.id).collect();
+        let clients: Vec<_> = self.sdcs.values().filter(|sdc| is_named(&sdc.registration)).map(|sdc| sdc.id).collect();
+        servers.into_iter().for_each(|id| self.sds.update(id, |sds| follow(&mut sds.registration)));
+        clients.into_iter().for_each(|id| self.sdcs.update(id, |sdc| follow(&mut sdc.registration)));
+        super::done(0_u64)
+    }
+
     pub(super) fn register_deed(&self, register: &proto::RegisterComponent) -> Deed {
         // By its present name, which its process may not know yet.
         let name = match register.kind() {

@@ -82,7 +82,7 @@ impl State {
     pub(super) fn reshaped(&self, cut: &Cut, growing: &mut Growing) -> Result<Option<Volume>, Refusal> {
         let Some(volume) = cut.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return Ok(None) };
         let (head, size) = match cut.purpose {
-            Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) => return Ok(None),
+            Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) | Purpose::Move { .. } => return Ok(None),
             Purpose::Restore { snapshot } => {
                 let gone = || validate::not_found("snapshot", &format!("id:{snapshot}"));
                 let snapshot = self.volumes.get(snapshot).ok_or_else(gone)?;
@@ -99,7 +99,7 @@ impl State {
     pub(super) fn reshaped_deed(&self, cut: &Cut) -> Option<Deed> {
         let one = cut.volumes.first()?;
         let (kind, what) = match cut.purpose {
-            Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) => return None,
+            Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) | Purpose::Move { .. } => return None,
             Purpose::Restore { snapshot } => {
                 let from = self.name_of_volume(snapshot);
                 ("volume.restore", format!("restored from {from}; what it had is in {}", one.name))

@@ -233,6 +233,9 @@ impl State {
         if let Some(volume) = self.volumes.values().find(|volume| volume.pool == id) {
             return Err(in_use("pool", name, format!("volume {} is in it", volume.name)));
         }
+        if let Some((_, moving)) = self.all_moves().find(|(_, moving)| moving.to_pool == id) {
+            return Err(in_use("pool", name, format!("volume {} is moving there", self.name_of_move(moving))));
+        }
         let pgs: Vec<PgId> = self.pgs_of(id).map(|pg| pg.id).collect();
         for pg in pgs {
             self.pgs.remove(pg);

@@ -65,17 +65,19 @@ impl State {
 
     /// Trees become what was known of them after the backup, which had everything up to a revision.
     pub(super) fn adopt_trees(&mut self, backup: Revision) {
-        let all: Vec<KnownTree> = self.known_trees.values().cloned().collect();
+        let mut all: Vec<KnownTree> = self.known_trees.values().cloned().collect();
+        all.iter().for_each(|known| drop(self.known_trees.remove(known.tree.id)));
+        all.retain(|KnownTree { tree, .. }| {
+            let elsewhere = self.volumes_of_tree(tree.id).any(|volume| volume.pool != tree.pool);
+            tree.changed > backup && self.pools.contains(tree.pool) && !elsewhere
+        });
+        // A volume that has moved is in a tree with a higher id, and that one comes later.
+        let homes: BTreeMap<VolumeId, VtreeId> =
+            all.iter().flat_map(|known| &known.volumes).map(|volume| (volume.id, volume.vtree)).collect();
         let mut adopted = BTreeSet::new();
         for KnownTree { tree, volumes } in all {
-            self.known_trees.remove(tree.id);
-            let before: BTreeMap<VolumeId, Volume> =
-                self.volumes_of_tree(tree.id).map(|volume| (volume.id, volume.clone())).collect();
-            let elsewhere = before.values().any(|volume| volume.pool != tree.pool);
-            if tree.changed <= backup || !self.pools.contains(tree.pool) || elsewhere {
-                continue;
-            }
-            for gone in before.keys().filter(|id| volumes.iter().all(|volume| volume.id != **id)) {
+            let before: Vec<VolumeId> = self.volumes_of_tree(tree.id).map(|volume| volume.id).collect();
+            for gone in before.iter().filter(|id| homes.get(id).is_none_or(|home| *home < tree.id)) {
                 let mappings: Vec<_> = self.mappings_of(*gone).map(|mapping| (*gone, mapping.sdc)).collect();
                 for key in mappings {
                     self.mappings.remove(key);
@@ -84,7 +86,7 @@ impl State {
             }
             self.pools.update(tree.pool, |pool| pool.used = true);
             for volume in volumes {
-                let before = before.get(&volume.id);
+                let before = self.volumes.get(volume.id);
                 // No token of before is good (S20).
                 let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
                 let epoch = before.map_or(epoch, |before| before.epoch.max(epoch));
@@ -133,8 +135,15 @@ impl State {
 fn known_tree(message: pb::KnownTree) -> Result<KnownTree, String> {
     let raw = message.tree.ok_or("it is missing")?;
     let layers = Tree::try_from(&raw).map_err(|why| why.to_string())?;
-    let tree = VolumeTree { id: VtreeId(raw.id), pool: PoolId(raw.pool_id), changed: Revision(raw.changed), layers };
-    if message.volumes.is_empty() || message.volumes.len() > MAX_TREE_VOLUMES {
+    let tree = VolumeTree {
+        id: VtreeId(raw.id),
+        pool: PoolId(raw.pool_id),
+        changed: Revision(raw.changed),
+        layers,
+        moving: None,
+    };
+    // A deleted tree is reported without volumes and without layers.
+    if (message.volumes.is_empty() && tree.layers != Tree::new()) || message.volumes.len() > MAX_TREE_VOLUMES {
         return Err(format!("tree {} has {} volumes", tree.id, message.volumes.len()));
     }
     let volumes = message.volumes.into_iter().map(|volume| known_volume(&tree, volume)).collect::<Result<_, _>>()?;

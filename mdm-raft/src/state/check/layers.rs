@@ -58,6 +58,13 @@ impl State {
         hold!(volumes > 0, "tree {id} has no volume");
         hold!(volumes <= MAX_TREE_VOLUMES, "tree {id} has {volumes} volumes");
         hold!(self.settled(tree) == tree.layers, "tree {id} has layers that nobody has");
+        if let Some(moving) = &tree.moving {
+            let is_here = |volume: &VolumeId| self.volumes.get(*volume).is_some_and(|volume| volume.vtree == id);
+            let lives = |layer: &LayerId| tree.layers.counts(*layer) == Counts::As(*layer);
+            hold!(moving.volumes.iter().all(is_here), "tree {id} moves a volume that it does not have");
+            hold!(moving.closed.union(&moving.copying).all(lives), "tree {id} has let go of a layer that is copied");
+            hold!(self.pools.contains(moving.to_pool), "tree {id} moves volumes to a pool that is gone");
+        }
         let servers = self.devices.values().filter(|device| device.pool == Some(tree.pool)).map(|device| device.sds);
         let lags = |registration: &Registration| registration.ignores_layers();
         let lag = servers.filter_map(|sds| self.sds.get(sds)).find(|sds| sds.registration.as_ref().is_some_and(lags));
@@ -95,6 +102,9 @@ impl State {
         for (id, before, now) in self.trees.changes() {
             let Some(now) = now else { continue };
             let first = Tree::new();
+            // The tree that a move has filled goes on from the one that it left.
+            let fills = |tree: &&VolumeTree| tree.moving.as_ref().is_some_and(|moving| moving.to_tree == id);
+            let before = before.or_else(|| self.trees.changes().filter_map(|(_, before, _)| before).find(fills));
             let before = before.map_or(&first, |before| &before.layers);
             let gone = before.gone.iter().flat_map(|gone| [gone.first, gone.last]);
             let known: Vec<LayerId> = before.live.iter().map(|node| node.layer).chain(gone).collect();

@@ -7,7 +7,8 @@ use std::fmt;
 
 use pflex_proto::{
     ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, Revision, VolumeId, VtreeId},
-    tree::Tree,
+    pb,
+    tree::{Move, Tree},
 };
 
 use super::Tick;
@@ -33,6 +34,18 @@ pub struct VolumeTree {
     pub changed: Revision,
     /// What is seen of what.
     pub layers: Tree,
+    /// Volumes that are leaving it: one move at a time.
+    pub moving: Option<Move>,
+}
+
+impl VolumeTree {
+    /// As it is stored, and as the map tells it.
+    pub fn to_message(&self) -> pb::Tree {
+        pb::Tree {
+            moving: self.moving.as_ref().map(Into::into),
+            ..self.layers.to_message(self.id, self.pool, self.changed)
+        }
+    }
 }
 
 /// What becomes of what the volumes of a cut had before it.
@@ -56,6 +69,27 @@ pub enum Purpose {
         /// Also if there is data beyond.
         discard_data: bool,
     },
+    /// The layers that the next round of a move copies (L16).
+    Move {
+        /// The volumes switch after that round, and nobody reads or writes them until then (L15).
+        last: bool,
+    },
+}
+
+impl Purpose {
+    /// The byte from which on reads and writes wait during an attempt (L15); none: writes wait at the gates, briefly.
+    pub const fn holds_from(self) -> Option<u64> {
+        match self {
+            Self::Snapshots | Self::Clones | Self::Tick(_) | Self::Move { last: false } => None,
+            Self::Restore { .. } | Self::Move { last: true } => Some(0),
+            Self::Shrink { size, .. } => Some(size.get()),
+        }
+    }
+
+    /// Whether what the cut closes becomes a volume. Otherwise it soon joins the next layer.
+    pub const fn makes_volumes(self) -> bool {
+        !matches!(self, Self::Shrink { .. } | Self::Move { .. })
+    }
 }
 
 /// Who asked for a cut, and how its snapshots are to be.
@@ -112,6 +146,8 @@ pub struct OpenCut {
     pub from: LayerId,
     /// The attempt cannot succeed any more: a server writes the head without being told.
     pub void: bool,
+    /// What it is for.
+    pub purpose: Purpose,
 }
 
 impl Cut {

@@ -75,7 +75,7 @@ impl Row for VolumeTree {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal(&self.layers.to_message(self.id, self.pool, self.changed))
+        seal(&self.to_message())
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
@@ -88,7 +88,13 @@ fn tree_of(id: VtreeId, row: &pb::Tree) -> Result<VolumeTree, RowError> {
         return Err(bad("tree id", row.id));
     }
     let layers = Tree::try_from(row).map_err(|why| bad("tree", why))?;
-    Ok(VolumeTree { id, pool: PoolId(row.pool_id), changed: Revision(row.changed), layers })
+    Ok(VolumeTree {
+        id,
+        pool: PoolId(row.pool_id),
+        changed: Revision(row.changed),
+        layers,
+        moving: row.moving.as_ref().map(Into::into),
+    })
 }
 
 impl Row for KnownTree {
@@ -104,9 +110,8 @@ impl Row for KnownTree {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let VolumeTree { id, pool, changed, layers } = &self.tree;
         seal(&proto::KnownTree {
-            tree: layers.to_message(*id, *pool, *changed).encode_to_vec(),
+            tree: self.tree.to_message().encode_to_vec(),
             volumes: self.volumes.iter().map(|volume| (volume.id.get(), volume.into())).collect(),
         })
     }
@@ -141,6 +146,7 @@ impl Row for Cut {
         let purpose = match self.purpose {
             Purpose::Snapshots => row(1),
             Purpose::Clones => row(2),
+            Purpose::Move { last } => row(if last { 5 } else { 4 }),
             Purpose::Tick(tick) => proto::Cut { tick: Some(tick_row(tick)), ..row(3) },
             Purpose::Restore { snapshot } => proto::Cut { snapshot: snapshot.get(), ..row(20) },
             Purpose::Shrink { size, discard_data } => proto::Cut { size_bytes: size.get(), discard_data, ..row(21) },
@@ -169,6 +175,7 @@ impl Row for Cut {
             purpose: match (row.purpose, row.tick) {
                 (1, _) => Purpose::Snapshots,
                 (2, _) => Purpose::Clones,
+                (4 | 5, _) => Purpose::Move { last: row.purpose == 5 },
                 (3, Some(tick)) => Purpose::Tick(tick_of(tick)),
                 (20, _) => Purpose::Restore { snapshot: VolumeId(row.snapshot) },
                 (21, _) => Purpose::Shrink { size: ByteCount(row.size_bytes), discard_data: row.discard_data },
@@ -231,7 +238,7 @@ mod tests {
     fn trees_and_cuts_come_back_and_are_told_apart() {
         let mut layers = Tree::new();
         layers.grow(LayerId(0)).expect("there is room");
-        let tree = VolumeTree { id: VtreeId(5), pool: PoolId(2), changed: Revision(7), layers };
+        let tree = VolumeTree { id: VtreeId(5), pool: PoolId(2), changed: Revision(7), layers, moving: None };
         let one = CutVolume { volume: VolumeId(5), from: LayerId(0), name: "v@a".into() };
         let cut = Cut {
             id: CutId(5),
@@ -252,7 +259,13 @@ mod tests {
         assert_eq!(Cut::decode(&cut_key, &cut.encode()).expect("it is one"), cut);
         let tick = Tick { policy: PolicyId(8), minute: Minute(15) };
         let shrink = Purpose::Shrink { size: ByteCount(4096), discard_data: true };
-        for purpose in [Purpose::Snapshots, Purpose::Tick(tick), Purpose::Restore { snapshot: VolumeId(9) }, shrink] {
+        for purpose in [
+            Purpose::Snapshots,
+            Purpose::Tick(tick),
+            Purpose::Restore { snapshot: VolumeId(9) },
+            shrink,
+            Purpose::Move { last: true },
+        ] {
             let plain = Cut { void: None, purpose, ..cut.clone() };
             assert_eq!(Cut::decode(&cut_key, &plain.encode()).expect("it is one"), plain);
         }

@@ -175,7 +175,15 @@ fn servers_are_told_the_head_before_and_after_and_when_an_attempt_is_void() {
         events.iter().filter(|event| matches!(event.change, MapChange::Tree(_))).count()
     };
     let id = started(&mut world, &[("v", "a")]);
-    let open = |attempt, from, void| Some(OpenCut { id: CutId(id), attempt, from: LayerId(from), void });
+    let open = |attempt, from, void| {
+        Some(OpenCut {
+            id: CutId(id),
+            attempt,
+            from: LayerId(from),
+            void,
+            purpose: crate::state::model::Purpose::Snapshots,
+        })
+    };
     assert_eq!((told(&world), trees(&world)), (Some((LayerId(1), open(1, 0, false))), 1));
     world.ok(lost(3, 3));
     assert_eq!(told(&world), Some((LayerId(1), open(1, 0, true))), "in the same revision as the new primaries");

@@ -155,3 +155,37 @@ fn trees_that_cannot_be_are_refused() {
         assert!(error.code() == ErrorCode::Invalid && error.what.contains(words), "{words}: {error}");
     }
 }
+
+#[test]
+fn a_server_that_missed_a_deletion_does_not_bring_the_tree_back() {
+    let (mut before, backup) = story();
+    let missed = known(&before.state);
+    for name in ["copy", "v@b"] {
+        before.ok(delete(proto::Object::Volume, name));
+    }
+    let tree = pflex_proto::tree::Tree::new().to_message(1.into(), 1.into(), before.state.revision());
+    let deleted = pb::KnownTree { tree: Some(tree), volumes: Vec::new() };
+    let mut world = restored(&backup);
+    returned(&mut world, &before, [vec![deleted.encode_to_vec()], missed]);
+    world.ok(end());
+    let names: Vec<&str> = world.state.all_volumes().map(|volume| volume.name.as_str()).collect();
+    assert_eq!((names, world.state.all_trees().len()), (vec!["plain"], 0));
+}
+
+#[test]
+fn a_volume_that_moved_after_the_backup_is_in_its_new_tree_with_its_mappings() {
+    let (mut before, older) = story();
+    before.ok(super::relocation::begin_move("v", ""));
+    let while_moving = before.state.dump();
+    super::relocation::finish(&mut before);
+    for backup in [older, while_moving] {
+        let mut world = restored(&backup);
+        returned(&mut world, &before, [known(&before.state), Vec::new()]);
+        world.ok(end());
+        for name in ["v", "v@b", "copy"] {
+            let tree = |world: &World| world.state.volume_by_name(name).unwrap().vtree;
+            assert!(tree(&world) == tree(&before) && shows(&world, name, head(&before, name)), "{name}");
+        }
+        assert_eq!((world.state.mappings_of(1.into()).count(), world.state.all_moves().count()), (1, 0));
+    }
+}

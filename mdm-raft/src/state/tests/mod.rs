@@ -35,6 +35,7 @@ mod rebuilds;
 mod recovery;
 mod refused;
 mod registration;
+mod relocation;
 mod reshaping;
 mod rooms;
 mod scrubs;

@@ -292,7 +292,10 @@ fn a_snapshot(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let open = world.state.all_cuts().map(|cut| (cut.id.0, cut.attempt, cut.void.is_some())).collect::<Vec<_>>();
     let (cut, attempt, void) = open.choose(rng).copied().unwrap_or((rng.random_range(1..9), 1, false));
     let attempt = attempt + u32::from(rng.random_bool(0.1));
-    match rng.random_range(0..29_u32) {
+    match rng.random_range(0..34_u32) {
+        29 => super::relocation::begin_move(&one(rng, &free), ""),
+        30 => super::relocation::cancel(&one(rng, &volumes)),
+        31..=33 => super::relocation::advance(world, proto::MoveStep::try_from(rng.random_range(1..=4)).unwrap()),
         24..=25 => super::reshaping::restore(&one(rng, &snapshots), rng.random_bool(0.8)),
         26..=27 => super::reshaping::shrink(&one(rng, &free), rng.random_range(0..9_u64) * GIB),
         28 => super::copies::set_copies(rng.random_range(1..=3)),

@@ -5,6 +5,7 @@
 //! drive one attempt.
 
 mod attempt;
+mod rounds;
 mod ticks;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{LogTime, Revision};
 
 pub use attempt::{AttemptId, Cutting, Heard, Order, Step, Verdict};
+pub use rounds::Rounds;
 pub use ticks::due;
 
 use crate::{
@@ -48,6 +50,8 @@ enum Driven {
     Runs(Box<Cutting>, Step, LogTime),
     /// Over. The next one begins then.
     Rests { attempt: u32, why: String, until: LogTime },
+    /// Over, and another one would fare no better.
+    Hopeless { attempt: u32, why: String },
 }
 
 /// See the module.
@@ -77,7 +81,23 @@ impl Cuts {
             Some(Driven::Runs(cutting, ..)) if cutting.id() == id => {
                 cutting.hear(heard).into_iter().map(|order| (id, order)).collect()
             }
-            Some(Driven::Runs(..) | Driven::Rests { .. }) | None => Vec::new(),
+            Some(Driven::Runs(..) | Driven::Rests { .. } | Driven::Hopeless { .. }) | None => Vec::new(),
+        }
+    }
+
+    /// The orders that have no answer yet, to be said again on a new connection.
+    pub fn unanswered(&self) -> Vec<(AttemptId, Order)> {
+        let running = self.0.values().filter_map(|driven| match driven {
+            Driven::Runs(cutting, ..) => Some(cutting),
+            Driven::Rests { .. } | Driven::Hopeless { .. } => None,
+        });
+        running.flat_map(|cutting| cutting.orders().into_iter().map(|order| (cutting.id(), order))).collect()
+    }
+
+    /// An attempt has found that its cut must not be made: a shrink would cut off data (S16).
+    pub fn give_up(&mut self, id: AttemptId, why: String) {
+        if let Some(driven) = self.0.get_mut(&id.cut).filter(|driven| driven.attempt() == id.attempt) {
+            *driven = Driven::Hopeless { attempt: id.attempt, why };
         }
     }
 
@@ -110,7 +130,7 @@ impl Driven {
     fn attempt(&self) -> u32 {
         match self {
             Self::Runs(cutting, ..) => cutting.id().attempt,
-            Self::Rests { attempt, .. } => *attempt,
+            Self::Rests { attempt, .. } | Self::Hopeless { attempt, .. } => *attempt,
         }
     }
 
@@ -144,6 +164,7 @@ impl Driven {
             Self::Rests { why, .. } if now.get().saturating_sub(cut.begun.get()) >= GIVE_UP_MS => {
                 Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: why.clone() }))
             }
+            Self::Hopeless { why, .. } => Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: why.clone() })),
             Self::Rests { until, .. } => (now >= *until).then_some(Body::RetryCut(proto::RetryCut { cut_id, attempt })),
         }
     }

@@ -14,8 +14,9 @@ use bytes::{Bytes, BytesMut};
 use pflex_common::telemetry::trace::Context;
 use pflex_proto::codec::Wire;
 use pflex_proto::data::{
-    AllocationReply, AllocationRequest, FlushReply, FlushRequest, IoHeader, OpenSession, ReadReply, ReadRequest,
-    Refusal, RefusalCode, SessionOpened, WithToken, WriteReply, WriteRequest, ZEROS_SINCE, ZerosReply, ZerosRequest,
+    AllocationReply, AllocationRequest, CHANGES_SINCE, ChangesRequest, FlushReply, FlushRequest, IoHeader, OpenSession,
+    ReadReply, ReadRequest, Refusal, RefusalCode, SessionOpened, WithToken, WriteReply, WriteRequest, ZEROS_SINCE,
+    ZerosReply, ZerosRequest,
 };
 use pflex_proto::frame::{
     FrameError, FrameHeader, FrameKind, HEADER_SIZE, TRACES_SINCE, TraceBytes, encode_frame, encode_traced_frame,
@@ -107,6 +108,8 @@ pub(super) struct Core {
     takes_traces: bool,
     /// Whether it says which chunks are zeros.
     tells_zeros: bool,
+    /// Whether it says in what snapshots differ.
+    tells_changes: bool,
     generations: Arc<Generations>,
     request_timeout: Duration,
     next_request_id: u64,
@@ -129,6 +132,7 @@ impl Core {
             device,
             takes_traces: version >= TRACES_SINCE,
             tells_zeros: version >= ZEROS_SINCE,
+            tells_changes: version >= CHANGES_SINCE,
             generations,
             request_timeout,
             next_request_id: 1,
@@ -250,6 +254,16 @@ impl Core {
                 sealed(&mut self.scratch, kinds, from, 0, key, AllocationRequest { io }, own_token);
                 self.output.put(&self.scratch);
             }
+            Operation::Changes(_) if !self.tells_changes => {
+                let why = "the server is of a release that has no snapshots".to_owned();
+                let refusal = Refusal { code: RefusalCode::BadRequest, config: None, why };
+                return submission.answer(Err(AttemptError::Refused(refusal)));
+            }
+            Operation::Changes(since) => {
+                let kinds = (FrameKind::Changes, FrameKind::ChangesWithToken);
+                sealed(&mut self.scratch, kinds, from, 0, key, ChangesRequest { io, since: *since }, own_token);
+                self.output.put(&self.scratch);
+            }
             Operation::Write(write) => {
                 let message = WriteRequest {
                     io,
@@ -341,6 +355,9 @@ impl Core {
             | FrameKind::WriteWithToken
             | FrameKind::AllocationWithToken
             | FrameKind::Zeros
+            | FrameKind::Changes
+            | FrameKind::ChangesWithToken
+            | FrameKind::Copy
             | FrameKind::Replication
             | FrameKind::Lease => return Err(ConnectionFault::Unexpected(header.kind)),
         };
@@ -352,7 +369,7 @@ impl Core {
             let fits = match (&submission.request.operation, &outcome) {
                 (_, Err(_))
                 | (Operation::Read, Ok(Answer::Read(_)))
-                | (Operation::Allocation, Ok(Answer::Allocation(_)))
+                | (Operation::Allocation | Operation::Changes(_), Ok(Answer::Allocation(_)))
                 | (Operation::Zeros(_), Ok(Answer::Zeros(_)))
                 | (Operation::Write(_), Ok(Answer::Written(_)))
                 | (Operation::Flush(_), Ok(Answer::Flushed(_))) => true,

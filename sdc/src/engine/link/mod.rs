@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pflex_common::telemetry::trace::{Context, Kind, Started};
 use pflex_proto::data::{AllocationReply, Checksums, Refusal, WriteKind, ZerosReply};
-use pflex_proto::ids::{ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId};
+use pflex_proto::ids::{ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId, VolumeId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::plan::Part;
@@ -44,6 +44,8 @@ pub enum Operation {
     Read,
     /// Tell which blocks of the part hold data.
     Allocation,
+    /// Tell in which blocks of the part the volume differs from this snapshot.
+    Changes(VolumeId),
     /// Tell which of so many chunks, from that of the part on, are zeros.
     Zeros(u32),
     /// Write the part.

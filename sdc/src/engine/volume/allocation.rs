@@ -16,9 +16,9 @@ use super::{Asking, Volume};
 use crate::block::{ByteRange, Extent, ExtentState, Extents, IoError};
 
 /// Chunks that are asked for at the same time.
-const QUESTIONS_AT_ONCE: usize = 32;
+pub(super) const QUESTIONS_AT_ONCE: usize = 32;
 /// Chunks that one request covers at most: 1 GiB. The rest is asked for by the next one.
-const MOST_CHUNKS: usize = 1024;
+pub(super) const MOST_CHUNKS: usize = 1024;
 
 /// The extents of a range from its start: `most` at most, and perhaps not all of it.
 pub(super) async fn extents(volume: &Volume, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
@@ -66,7 +66,7 @@ async fn ask(volume: &Volume, part: Part, deadline: Instant) -> Result<(Part, Op
 }
 
 /// Adds the blocks of a part, the first and last cut to what was asked for.
-fn add(extents: &mut Extents, part: Part, reply: Option<&AllocationReply>) {
+pub(super) fn add(extents: &mut Extents, part: Part, reply: Option<&AllocationReply>) {
     let end = part.offset + part.length;
     let Some(reply) = reply else { return extents.push(ExtentState::Data, part.length.into()) };
     for block in part.offset / BLOCK_SIZE..end.div_ceil(BLOCK_SIZE) {

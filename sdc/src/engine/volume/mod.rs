@@ -8,6 +8,7 @@
 //! as wholes, while another client may see one part of it before the other, as on any disk.
 
 mod allocation;
+mod changes;
 mod pace;
 mod unflushed;
 mod write;
@@ -21,7 +22,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use pflex_proto::data::WriteKind;
 use pflex_proto::geometry::CHUNK_SIZE;
-use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId, VolumeId};
+use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId, VolumeId, VtreeId};
 use pflex_proto::token::Rights;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -89,6 +90,7 @@ impl Statistics {
 /// Where an attempt goes. The group of a chunk is another one once the groups of its pool have doubled (S25).
 #[derive(Clone, Copy, Debug)]
 struct Target {
+    vtree: VtreeId,
     pg: PgId,
     device: DeviceId,
     epoch: Epoch,
@@ -205,8 +207,10 @@ impl Volume {
         let mut pace = Pace::new(allowed);
         loop {
             if pace.is_retrying() && part.length > 0 {
-                // The groups of the pool may have doubled since it was planned (S25).
-                part.pg = self.spec().layout.group_of(part.chunk);
+                // The groups of the pool may have doubled since it was planned (S25), or the volume may have moved.
+                let layout = self.spec().layout;
+                part.chunk.vtree = layout.vtree;
+                part.pg = layout.group_of(part.chunk);
             }
             if self.closed.load(Ordering::Acquire) {
                 return Err(IoError::Unmapped(format!("volume {}", self.spec().name)));
@@ -224,7 +228,7 @@ impl Volume {
                 // While it was on its way, and it is for that device only.
                 Ok(Some(_)) if self.primary_of(part.pg) != Some((epoch, device)) => Err(AttemptError::Moved),
                 Ok(own_token) => {
-                    let operation = attempts.next(Target { pg: part.pg, device, epoch });
+                    let operation = attempts.next(Target { vtree: part.chunk.vtree, pg: part.pg, device, epoch });
                     let request = Request { auth: Arc::clone(&self.auth), part, epoch, operation, own_token };
                     let outcome = self.engine.link(device).send(request).await;
                     attempts.outcome(&outcome);
@@ -450,9 +454,10 @@ impl<G: Gate> BlockBackend for VolumeBackend<G> {
         self.change(range, WriteKind::Data, data, durability, self.parts(range)).await
     }
 
-    /// Every write of a `sync` pool was answered when it was durable on every in-sync copy, so there is nothing to do.
+    /// Every write of a `sync` pool was answered when it was durable on every in-sync copy, so there is nothing to do,
+    /// unless the volume has just moved there from a writeback pool.
     async fn flush(&self) -> Result<(), IoError> {
-        if !self.volume.spec().writeback {
+        if !self.volume.spec().writeback && self.volume.unflushed_groups() == 0 {
             return Ok(());
         }
         let outcome = self.volume.flush(&self.session).await;

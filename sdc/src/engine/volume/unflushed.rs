@@ -181,6 +181,11 @@ impl Volume {
     }
 
     async fn flush_group(self: &Arc<Self>, pg: PgId, owed: Owed) -> Result<(), IoError> {
+        if pg.pool != self.spec().layout.pool && self.engine.routes.route(pg).is_none() {
+            // The volume has moved, which made its writes durable, and its old pool was deleted.
+            held(&self.unflushed.owing).flushed(pg, owed);
+            return Ok(());
+        }
         let part = Part { pg, chunk: ChunkId::default(), offset: 0, length: 0 };
         let allowed = self.engine.patience.io_deadline;
         match self.attempt(part, allowed, &mut Flushing(owed.memory)).await {
@@ -220,9 +225,11 @@ impl Volume {
 
     /// Forgets marks of memory that is gone and owed nothing: a restart would take them for a loss.
     async fn tidy_marks(&self) {
+        let pool = self.spec().layout.pool;
         let stale = |pg: &PgId, memory: &VolatilityId| {
             let present = self.engine.routes.route(*pg).map(|route| route.volatility);
-            present.is_some_and(|present| present > *memory) && !held(&self.unflushed.owing).groups.contains_key(pg)
+            let is_over = pg.pool != pool || present.is_some_and(|present| present > *memory);
+            is_over && !held(&self.unflushed.owing).groups.contains_key(pg)
         };
         if !held(&self.unflushed.marked).iter().any(|(pg, memory)| stale(pg, memory)) {
             return;

@@ -155,12 +155,15 @@ impl PartOfWrite {
     /// Sends it until it is done, cannot be done, or has taken longer than allowed.
     pub(super) async fn run(mut self, allowed: Duration) -> Result<(), IoError> {
         let volume = Arc::clone(&self.ticket.volume);
-        let (chunk, fua) = (self.part.chunk, self.write.fua);
-        match volume.attempt(self.part, allowed, &mut self).await? {
+        let answer = volume.attempt(self.part, allowed, &mut self).await?;
+        let (chunk, fua, spec) = (self.part.chunk, self.write.fua, volume.spec());
+        match answer {
+            // The volume has moved since, and that has made the write durable.
+            Answer::Written(_) if chunk.vtree != spec.layout.vtree => Ok(()),
             // S14: in memory only, and the application must not hear of it before this client has noted where.
-            Answer::Written(memory) if volume.spec().writeback && !fua => {
+            Answer::Written(memory) if spec.writeback && !fua => {
                 // Two halves of one group have one memory, so it does not matter which of them answered.
-                volume.acknowledged(volume.spec().layout.group_of(chunk), memory).await
+                volume.acknowledged(spec.layout.group_of(chunk), memory).await
             }
             Answer::Written(_) => Ok(()),
             Answer::Read(_) | Answer::Allocation(_) | Answer::Zeros(_) | Answer::Flushed(_) | Answer::Done => {
@@ -173,6 +176,7 @@ impl PartOfWrite {
 impl Attempts for PartOfWrite {
     fn next(&mut self, target: Target) -> Operation {
         self.current = Some(target);
+        self.part.chunk.vtree = target.vtree;
         let low_water = self.ticket.volume.ledger.low_water().unwrap_or(self.write.operation);
         Operation::Write(Write { low_water, ..self.write.clone() })
     }
@@ -226,7 +230,7 @@ impl Drop for PartOfWrite {
 async fn fence(
     ticket: Arc<LedgerPlace>,
     part: Part,
-    Target { pg, device, epoch }: Target,
+    Target { pg, device, epoch, .. }: Target,
     _own_operation: Option<PutOff>,
 ) {
     let (volume, part) = (&ticket.volume, Part { pg, ..part });

@@ -20,7 +20,7 @@ pub enum Table {
     Chunks,
     /// One row for each placement group: its newest configuration (S19).
     Configs,
-    /// One row for each device: how far its journal and this database were.
+    /// One row for each device: how far its journal and this database were. And one for each tree with layers (L13).
     Notes,
 }
 

@@ -138,6 +138,7 @@ impl State {
             | Body::CreateLoginCode(_)
             | Body::NoteRefusals(_)
             | Body::RetryCut(_)
+            | Body::NoteLayerSupport(_)
             // Always refused.
             | Body::CreateSnapshot(_)
             | Body::SetSnapshotState(_)
@@ -173,7 +174,10 @@ impl State {
             Body::BeginCut(begin) => self.begin_cut_deed(begin),
             Body::DeleteSnapshots(_) => self.delete_snapshots_deed(),
             Body::SetCopies(set) => Self::set_copies_deed(set),
+            Body::EndCut(_) | Body::AbandonCut(_) if self.has_ended_cut_of_move() => return None,
             Body::EndCut(_) => self.end_cut_deed(),
+            Body::BeginMove(_) | Body::AdvanceMove(_) => self.move_deed(None)?,
+            Body::AbandonMove(abandon) => self.move_deed(Some(&abandon.why))?,
             Body::AbandonCut(abandon) => self.abandon_cut_deed(abandon),
             Body::CloneSnapshot(clone) => Self::clone_snapshot_deed(clone),
             Body::ThawSnapshot(thaw) => Self::thaw_snapshot_deed(thaw),

@@ -1,0 +1,163 @@
+//! The task that drives cuts, moves and schedules while this member leads. It wakes with each change of the map and each
+//! report of a server, so a cut takes round trips and no ticks.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
+
+use pflex_common::clock::wall_ms;
+use pflex_proto::{
+    ids::{PoolId, Revision},
+    pb::{TreesInForce, layers_order::Order},
+};
+use tokio::{task::JoinSet, time::MissedTickBehavior};
+
+use super::Known;
+use crate::{
+    api::Api,
+    command::{Body, Command, ErrorCode, proto},
+    raft::EncodedCommand,
+    state::{State, model::CutId},
+    upkeep::cuts::{AttemptId, Cuts, Rounds, due},
+};
+
+/// For time-outs, retries and schedules. Also the pause after a command that had no effect.
+const TICK: Duration = Duration::from_millis(100);
+
+/// What a command is about. One command at a time is on its way for each.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Subject {
+    Cut(u64),
+    Move(u64),
+    Schedule(u64),
+}
+
+/// Until the process ends.
+pub(in crate::api) async fn run(api: Api) {
+    let mut leader = api.group().leader();
+    let leaderships = async {
+        loop {
+            let Ok(term) = leader.wait_for(|view| view.leading).await.map(|view| view.term) else { return };
+            tokio::select! {
+                _ = leader.wait_for(|view| !view.leading || view.term != term) => {}
+                () = lead(&api) => {}
+            }
+            api.servers().known().cuts = Cuts::default();
+        }
+    };
+    api.shutdown().run_until_cancelled(leaderships).await;
+}
+
+async fn lead(api: &Api) {
+    // Whatever earlier leaders began is applied by then, and gets another attempt.
+    while api.group().read_barrier().await.is_err() {
+        tokio::time::sleep(TICK).await;
+    }
+    let leads_since = Revision(api.look(State::revision).get() + 1);
+    let (mut rounds, mut proposals, mut busy) = (Rounds::default(), JoinSet::new(), BTreeSet::new());
+    let (mut changes, mut tick) = (api.feed().turns(), tokio::time::interval(TICK));
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let mut has_ticked = false;
+        tokio::select! {
+            _ = tick.tick() => has_ticked = true,
+            Ok(()) = changes.changed() => {}
+            () = api.servers().news.notified() => {}
+            Some(Ok(subject)) = proposals.join_next() => {
+                busy.remove(&subject);
+            }
+        }
+        let now = api.log_time();
+        let commands = api.look(|state| {
+            let mut known = api.servers().known();
+            let mut todo = known.cuts.look(state, leads_since, now);
+            known.send(state, todo.orders);
+            if state.all_moves().next().is_some() {
+                todo.commands.extend(rounds.look(state, &known.progress(state), now));
+            }
+            if has_ticked {
+                todo.commands.extend(due(state, now));
+                known.tell_revisions(state);
+            }
+            todo.commands
+        });
+        for body in commands {
+            let Some(subject) = subject_of(&body).filter(|subject| busy.insert(*subject)) else { continue };
+            let api = api.clone();
+            proposals.spawn(async move {
+                carry_out(&api, body).await;
+                subject
+            });
+        }
+    }
+}
+
+const fn subject_of(body: &Body) -> Option<Subject> {
+    match body {
+        Body::EndCut(proto::EndCut { cut_id, .. })
+        | Body::RetryCut(proto::RetryCut { cut_id, .. })
+        | Body::AbandonCut(proto::AbandonCut { cut_id, .. }) => Some(Subject::Cut(*cut_id)),
+        Body::AdvanceMove(proto::AdvanceMove { to_tree_id, .. })
+        | Body::AbandonMove(proto::AbandonMove { to_tree_id, .. }) => Some(Subject::Move(*to_tree_id)),
+        Body::RunTick(run) => Some(Subject::Schedule(run.policy_id)),
+        _not_the_drivers => None,
+    }
+}
+
+/// Proposes a command, and acts on a refusal. One whose outcome is not known is said again by a later look.
+async fn carry_out(api: &Api, body: Body) {
+    if let Some(note) = api.unnoted_layer_support(&body) {
+        propose(api, note).await;
+    }
+    let Some(refusal) = propose(api, body.clone()).await else { return };
+    tracing::debug!(?body, %refusal, "a step of a cut, a move or a schedule was refused");
+    match body {
+        Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
+            let (id, now) = (AttemptId { cut: CutId(cut_id), attempt }, api.log_time());
+            match refusal.code() {
+                // The tree has no room for a layer, and IO may be waiting for this cut.
+                ErrorCode::Limit => api.servers().known().cuts.give_up(id, refusal.what),
+                _passing => api.servers().known().cuts.refused(id, refusal.what, now),
+            }
+        }
+        Body::AdvanceMove(proto::AdvanceMove { to_tree_id, .. }) if refusal.code() == ErrorCode::Precondition => {
+            propose(api, Body::AbandonMove(proto::AbandonMove { to_tree_id, why: refusal.what, ..Default::default() }))
+                .await;
+        }
+        _tried_again => tokio::time::sleep(TICK).await,
+    }
+}
+
+/// Returns the refusal, if there is one. The members are not asked for their versions: they were when the cut, the move or
+/// the schedule was begun, and one that hangs would hold up IO.
+async fn propose(api: &Api, body: Body) -> Option<proto::Error> {
+    let outcome = api.group().propose(EncodedCommand::from(Command::internal(wall_ms(), body))).await;
+    if outcome.is_err() {
+        tokio::time::sleep(TICK).await;
+    }
+    outcome.ok()?.error().cloned()
+}
+
+impl Known {
+    /// L11: tells each server which trees the devices of its pools go by. Forgets devices and processes that are gone.
+    fn tell_revisions(&mut self, state: &State) {
+        if !std::mem::take(&mut self.has_untold_revisions) {
+            return;
+        }
+        self.layers.retain(|id, _| state.device(*id).is_some());
+        self.census.retain(|id, _| state.device(*id).is_some());
+        self.supporters.retain(|component, _| state.process_of(*component).is_some());
+        let mut of_pool: HashMap<PoolId, Vec<(u32, u64)>> = HashMap::new();
+        for (id, layers) in self.layers.iter().filter(|(_, layers)| layers.trees_revision > 0) {
+            if let Some(pool) = state.device(*id).and_then(|device| device.pool) {
+                of_pool.entry(pool).or_default().push((id.get(), layers.trees_revision));
+            }
+        }
+        for sds in self.streams.keys() {
+            let pools: BTreeSet<PoolId> = state.devices_of(*sds).filter_map(|device| device.pool).collect();
+            let devices = pools.iter().filter_map(|pool| of_pool.get(pool)).flatten().copied().collect();
+            self.tell(*sds, Order::InForce(TreesInForce { devices }));
+        }
+    }
+}

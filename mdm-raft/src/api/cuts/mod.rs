@@ -1,0 +1,255 @@
+//! The leader's side of cuts and moves: the streams of the servers, and what it has heard on them.
+//!
+//! `driver` is the task that acts on open cuts, moves and schedules; what it does is decided in `upkeep::cuts`. `usage` sums
+//! up what the devices have counted. All of it is soft state of one leadership: a server says everything again on a new
+//! stream.
+//!
+//! **Invariant:** whoever needs both takes the state first, and then the lock of [`Servers`].
+
+mod driver;
+mod usage;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use pflex_common::certificate::Part;
+use pflex_proto::{
+    ids::{DeviceId, Member, ProcessId, SdsId, VtreeId},
+    pb::{
+        self, CutStep, LayersOrder, LayersReport, cuts_server::Cuts as CutsService, layers_order, layers_report::Report,
+    },
+    status::{self, Reason},
+};
+use tokio::sync::{Notify, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+pub(super) use self::driver::run;
+pub use self::usage::VolumeUsage;
+use super::Api;
+use crate::{
+    command::{Body, proto},
+    state::{
+        State,
+        model::{Component, CutId, Kind, Registration},
+    },
+    upkeep::cuts::{AttemptId, Cuts, Heard, Order},
+};
+
+/// Orders on their way to one server: one for each of its devices in some dozens of cuts at once.
+const MAX_ORDERS: usize = 4096;
+
+type Orders = mpsc::Sender<Result<LayersOrder, Status>>;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Servers {
+    known: Mutex<Known>,
+    /// The driver has something new to look at.
+    news: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    streams: HashMap<SdsId, Orders>,
+    cuts: Cuts,
+    layers: HashMap<DeviceId, pb::DeviceLayers>,
+    /// Some server has not been told the revisions in `layers` as they are now.
+    has_untold_revisions: bool,
+    census: HashMap<DeviceId, pb::DeviceCensus>,
+    /// The processes that have shown that they know layers.
+    supporters: BTreeMap<Component, ProcessId>,
+}
+
+#[tonic::async_trait]
+impl CutsService for Api {
+    type FollowStream = ReceiverStream<Result<LayersOrder, Status>>;
+
+    async fn follow(&self, request: Request<Streaming<LayersReport>>) -> Result<Response<Self::FollowStream>, Status> {
+        let term = self.leading()?;
+        let mut reports = request.into_inner();
+        let Some(Report::Hello(hello)) = reports.message().await?.and_then(|first| first.report) else {
+            return Err(status::status(Reason::Invalid, "the stream of cuts begins with a hello"));
+        };
+        self.speaks_for_itself(Part::Sds, hello.sds_id)?;
+        let sds = SdsId(hello.sds_id);
+        let process = ProcessId::from_slice(&hello.process_id)
+            .map_err(|why| status::status(Reason::Invalid, format!("sds {sds}: its process id: {why}")))?;
+        let (orders, receiver) = mpsc::channel(MAX_ORDERS);
+        self.as_registered(sds, process, |state, known| known.connect(state, sds, process, orders.clone()))?;
+        let api = self.clone();
+        tokio::spawn(async move {
+            if let Err(why) = api.hear_server((sds, process), term, reports).await {
+                // A server that does not read even this finds the stream ended.
+                drop(orders.try_send(Err(why)));
+            }
+            api.servers().known().streams.retain(|_, stream| !stream.same_channel(&orders));
+        });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+}
+
+impl Api {
+    /// Until the server, the leadership or this process ends.
+    async fn hear_server(
+        &self,
+        (sds, process): (SdsId, ProcessId),
+        term: u64,
+        mut reports: Streaming<LayersReport>,
+    ) -> Result<(), Status> {
+        let mut leader = self.group().leader();
+        loop {
+            let report = tokio::select! {
+                () = self.shutdown().cancelled() => return Ok(()),
+                _ = leader.wait_for(|view| !view.leading || view.term != term) => break,
+                report = reports.message() => report?,
+            };
+            let Some(LayersReport { report }) = report else { return Ok(()) };
+            self.as_registered(sds, process, |state, known| known.hear(state, sds, report))?;
+            self.servers().news.notify_one();
+        }
+        Err(self.not_leader())
+    }
+
+    /// Only the process of a server that registered last is heard.
+    fn as_registered(
+        &self,
+        sds: SdsId,
+        process: ProcessId,
+        hear: impl FnOnce(&State, &mut Known),
+    ) -> Result<(), Status> {
+        self.look(|state| {
+            if !state.sds(sds).is_some_and(|row| row.runs(process)) {
+                let what = format!("sds {sds}: this process is not the one that registered last; register first");
+                return Err(status::status(Reason::StaleEpoch, what));
+            }
+            hear(state, &mut self.servers().known());
+            Ok(())
+        })
+    }
+
+    /// What has to be in the log before `body` is judged: that processes know layers whose registrations do not say so. It
+    /// is noted no sooner, so that a cluster in which nobody takes snapshots can go back to the release before.
+    pub(super) fn unnoted_layer_support(&self, body: &Body) -> Option<Body> {
+        if !matches!(body, Body::BeginCut(_) | Body::BeginMove(_) | Body::AdvanceMove(_) | Body::RunTick(_)) {
+            return None;
+        }
+        let process_ids: Vec<Vec<u8>> = self.look(|state| {
+            let servers =
+                state.all_sds().map(|sds| (Component { kind: Kind::Sds, id: sds.id.get() }, &sds.registration));
+            let clients =
+                state.all_sdcs().map(|sdc| (Component { kind: Kind::Sdc, id: sdc.id.get() }, &sdc.registration));
+            let known = self.servers().known();
+            let unnoted = |(component, registration): (Component, &Option<Registration>)| {
+                let process = registration.as_ref().filter(|it| it.ignores_layers())?.process;
+                (known.supporters.get(&component) == Some(&process)).then(|| process.as_bytes().to_vec())
+            };
+            servers.chain(clients).filter_map(unnoted).collect()
+        });
+        (!process_ids.is_empty()).then_some(Body::NoteLayerSupport(proto::NoteLayerSupport { process_ids }))
+    }
+}
+
+impl Servers {
+    /// A process has said in its health report that it knows layers.
+    pub(super) fn note_supporter(&self, component: Component, process: ProcessId) {
+        self.known().supporters.insert(component, process);
+    }
+
+    /// What the devices in service say of a move.
+    pub(super) fn progress_of(&self, state: &State, to_tree: VtreeId) -> Vec<pb::MoveProgress> {
+        self.known().progress(state).into_iter().filter(|report| report.to_tree_id == to_tree.get()).cloned().collect()
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Known {
+    fn connect(&mut self, state: &State, sds: SdsId, process: ProcessId, orders: Orders) {
+        self.streams.insert(sds, orders);
+        self.supporters.insert(Component { kind: Kind::Sds, id: sds.get() }, process);
+        self.has_untold_revisions = true;
+        self.send(state, self.cuts.unanswered().into_iter().filter(|(_, order)| server_of(*order) == sds));
+    }
+
+    /// A server speaks for its own devices only.
+    fn hear(&mut self, state: &State, sds: SdsId, report: Option<Report>) {
+        let is_own = |device: u32| state.device(DeviceId(device)).is_some_and(|device| device.sds == sds);
+        match report {
+            Some(Report::Cut(answer)) => self.hear_answer(state, sds, &answer),
+            Some(Report::Layers(layers)) if is_own(layers.device_id) => {
+                let revision = layers.trees_revision;
+                let before = self.layers.insert(DeviceId(layers.device_id), layers);
+                self.has_untold_revisions |= before.is_none_or(|before| before.trees_revision != revision);
+            }
+            Some(Report::Census(census)) if is_own(census.device_id) => {
+                self.census.insert(DeviceId(census.device_id), census);
+            }
+            Some(Report::Hello(_) | Report::Layers(_) | Report::Census(_)) | None => {}
+        }
+    }
+
+    fn hear_answer(&mut self, state: &State, sds: SdsId, answer: &pb::CutAnswer) {
+        let id = AttemptId { cut: CutId(answer.cut_id), attempt: answer.attempt };
+        let device = answer.device.as_ref().map(Member::from).filter(|device| device.sds == sds);
+        let heard = match (answer.step(), device, answer.data_at_byte) {
+            (CutStep::Prepare, ..) => Heard::Prepared(sds),
+            (CutStep::Close, Some(device), _) => Heard::Closed(device),
+            (CutStep::Open, Some(device), _) => Heard::Opened(device, answer.unbroken),
+            (CutStep::Settle, Some(device), None) => Heard::Settled(device),
+            (CutStep::Settle, Some(_), Some(at)) => {
+                let why = format!("it has data beyond the new size, at byte {at}; trim that, or give --discard-data");
+                return self.cuts.give_up(id, why);
+            }
+            (CutStep::Unspecified, ..) | (_, None, _) => return,
+        };
+        // From here, not from the driver: applications wait between *closed* and *open*.
+        let orders = self.cuts.hear(id, heard);
+        self.send(state, orders);
+    }
+
+    fn send(&self, state: &State, orders: impl IntoIterator<Item = (AttemptId, Order)>) {
+        for (id, order) in orders {
+            let (step, device_ids, revision) = match order {
+                Order::Prepare(sds, revision) => (CutStep::Prepare, devices_in_cut(state, sds, id.cut), revision.get()),
+                Order::Close(member) => (CutStep::Close, vec![member.device.get()], 0),
+                Order::Open(member) => (CutStep::Open, vec![member.device.get()], 0),
+            };
+            let message =
+                pb::CutOrder { cut_id: id.cut.0, attempt: id.attempt, step: step.into(), device_ids, revision };
+            self.tell(server_of(order), layers_order::Order::Cut(message));
+        }
+    }
+
+    /// A server without a stream is told when it has one. One that does not read fails the attempt.
+    fn tell(&self, sds: SdsId, order: layers_order::Order) {
+        if let Some(stream) = self.streams.get(&sds) {
+            drop(stream.try_send(Ok(LayersOrder { order: Some(order) })));
+        }
+    }
+
+    fn progress(&self, state: &State) -> Vec<&pb::MoveProgress> {
+        let alive = self.layers.iter().filter(|(id, _)| state.device(**id).is_some_and(|device| device.alive));
+        alive.flat_map(|(_, layers)| &layers.moves).collect()
+    }
+}
+
+const fn server_of(order: Order) -> SdsId {
+    match order {
+        Order::Prepare(sds, _) => sds,
+        Order::Close(member) | Order::Open(member) => member.sds,
+    }
+}
+
+/// The devices of a server that are in service in the pools of a cut: one that hangs elsewhere holds nothing up.
+fn devices_in_cut(state: &State, sds: SdsId, cut: CutId) -> Vec<u32> {
+    let volumes = state.cut(cut).into_iter().flat_map(|cut| &cut.volumes);
+    let pools: BTreeSet<_> = volumes.filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();
+    let devices =
+        state.devices_of(sds).filter(|device| device.alive && device.pool.is_some_and(|pool| pools.contains(&pool)));
+    devices.map(|device| device.id.get()).collect()
+}

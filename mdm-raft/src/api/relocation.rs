@@ -1,0 +1,75 @@
+//! Moving and flattening volumes. These calls begin, show and end a move; `cuts` drives it.
+
+use pflex_proto::{
+    ids::{PoolId, VolumeId},
+    pb::{self, relocation_server::Relocation},
+    reference,
+    status::{self, Reason},
+};
+use tonic::{Request, Response, Status};
+
+use super::{Api, convert, error};
+use crate::{
+    command::{Answer, Body, proto},
+    state::State,
+};
+
+#[tonic::async_trait]
+impl Relocation for Api {
+    async fn move_volume(
+        &self,
+        request: Request<pb::MoveVolumeRequest>,
+    ) -> Result<Response<pb::MoveVolumeReply>, Status> {
+        let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
+        match self.propose_once(request, Body::BeginMove(proto::BeginMove { volume, pool })).await? {
+            (_, Answer::Created(tree)) => Ok(Response::new(pb::MoveVolumeReply { to_tree_id: tree.id })),
+            _ => Err(error::odd_answer()),
+        }
+    }
+
+    async fn cancel_move(
+        &self,
+        request: Request<pb::CancelMoveRequest>,
+    ) -> Result<Response<pb::CancelMoveReply>, Status> {
+        let pb::CancelMoveRequest { request, volume } = request.into_inner();
+        let abandon = proto::AbandonMove { volume, to_tree_id: 0, why: "the move was cancelled".to_owned() };
+        self.propose_once(request, Body::AbandonMove(abandon)).await?;
+        Ok(Response::new(pb::CancelMoveReply {}))
+    }
+
+    async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Result<Response<pb::ShowMoveReply>, Status> {
+        // Only the leader hears how far the servers are.
+        self.leading()?;
+        let name = request.into_inner().volume;
+        let (_, shown) = self.read(false, |state| self.shown_move(state, &name)).await?;
+        let missing = || status::status(Reason::NotFound, format!("volume {name}: there is none of this name"));
+        shown.map(Response::new).ok_or_else(missing)
+    }
+}
+
+impl Api {
+    fn shown_move(&self, state: &State, name: &str) -> Option<pb::ShowMoveReply> {
+        let volume =
+            reference::id_of(name).map_or_else(|| state.volume_by_name(name), |id| state.volume(VolumeId(id)))?;
+        let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
+        let moving = state.move_of(volume).map(|moving| {
+            let reports = self.servers().progress_of(state, moving.to_tree);
+            let unserved = state.pgs_of(volume.pool).find(|pg| pg.config.primary.is_none());
+            let unserved = unserved.map(|pg| format!("nobody serves placement group {}", pg.id));
+            pb::TreeMoveStatus {
+                to_tree_id: moving.to_tree.get(),
+                to_pool: pool_name(moving.to_pool),
+                round: moving.round,
+                copied_bytes: reports.iter().map(|report| report.copied_bytes).fold(0, u64::saturating_add),
+                trouble: unserved
+                    .or_else(|| reports.into_iter().map(|report| report.trouble).max())
+                    .unwrap_or_default(),
+            }
+        });
+        Some(pb::ShowMoveReply {
+            volume: Some(convert::volume_in(state, volume)),
+            pool: pool_name(volume.pool),
+            moving,
+        })
+    }
+}

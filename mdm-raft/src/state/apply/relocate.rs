@@ -1,0 +1,271 @@
+//! Moves: a volume and its snapshots are copied into a tree of their own, in another pool or in the same one.
+//!
+//! Each round begins with a cut and copies what that has closed (L16). During the last one the volumes' IO waits (L15), and one
+//! command then puts them into the new tree. Until that command they are whole in the old one, so a move can be called off
+//! at any time. Nothing else may change their layers meanwhile.
+
+use std::collections::BTreeSet;
+
+use pflex_proto::{
+    ids::{ByteCount, PoolId, VolumeId, VtreeId},
+    tree::Move,
+};
+
+use super::{Context, Effect, Refusal, audit::Deed, created, cut::Beginning, done, validate};
+use crate::{
+    command::{
+        ErrorCode,
+        proto::{self, MoveStep},
+    },
+    state::{
+        State,
+        model::{Cut, Device, Pool, Purpose, Registration, Severity, Volume, VolumeTree},
+    },
+};
+
+/// Moves under way in the cluster. They share what each device copies at once, so more would not be done sooner.
+const MAX_MOVES: usize = 16;
+
+impl State {
+    /// The moves that are under way, each with the tree that it leaves.
+    pub fn all_moves(&self) -> impl Iterator<Item = (&VolumeTree, &Move)> {
+        self.trees.values().filter_map(|tree| Some((tree, tree.moving.as_ref()?)))
+    }
+
+    /// The move that a volume is in.
+    pub fn move_of(&self, volume: &Volume) -> Option<&Move> {
+        self.trees.get(volume.vtree)?.moving.as_ref().filter(|moving| moving.volumes.contains(&volume.id))
+    }
+
+    /// The cut with which the next round of a move is beginning.
+    pub fn cut_of_move(&self, moving: &Move) -> Option<&Cut> {
+        self.cuts.get(self.volumes.get(*moving.volumes.first()?)?.cut?)
+    }
+
+    /// Answers with the tree that the volume will be in: its own if there is nothing to do.
+    pub(super) fn begin_move(&mut self, context: Context, begin: &proto::BeginMove) -> Effect {
+        let volume = self.named_volume(&begin.volume)?;
+        let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
+        if volume.frozen || volume.name.contains('@') {
+            let what = "a snapshot moves with its volume; to move it alone, make a clone of it and move that";
+            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+        }
+        let pool = match self.pools.get(volume.pool) {
+            Some(own) if begin.pool.is_empty() => own,
+            Some(_) | None => self.named_pool(&begin.pool)?,
+        };
+        if let Some(moving) = self.move_of(volume).filter(|moving| moving.to_pool == pool.id) {
+            return created(moving.to_tree.get(), true);
+        }
+        let family = self.family_of(volume);
+        family.iter().try_for_each(|volume| self.not_being_cut(volume))?;
+        let is_alone = family.len() == self.volumes_of_tree(tree).count();
+        if pool.id == volume.pool && (is_alone || !begin.pool.is_empty()) {
+            return created(tree.get(), true);
+        }
+        self.may_move(volume, &family, pool)?;
+        let volumes: Vec<VolumeId> = family.iter().map(|volume| volume.id).collect();
+        self.clients_follow(&volumes)?;
+        let closed = family.iter().filter(|volume| volume.frozen).map(|volume| volume.head).collect();
+        let to_pool = pool.id;
+        self.cut_for_round(context, &volumes, false)?;
+        // Trees and volumes share their numbers. No volume gets this one.
+        let to_tree = self.take_id(|counters| {
+            counters.volume = counters.volume.next();
+            VtreeId(counters.volume.get())
+        });
+        self.pools.update(to_pool, |pool| pool.used = true);
+        let moving = Move { to_tree, to_pool, volumes, round: 0, closed, copying: BTreeSet::new(), last: false };
+        self.trees.update(tree, |tree| tree.moving = Some(moving));
+        created(to_tree.get(), false)
+    }
+
+    /// A volume, its snapshots, and theirs. Clones are not among them.
+    fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
+        let (mut family, prefix) = (vec![volume], format!("{}@", volume.name));
+        // In the order of their ids, so each comes after the one that it was taken of.
+        for other in self.volumes_of_tree(volume.vtree) {
+            if other.name.starts_with(&prefix) || family.iter().any(|member| other.of == Some(member.id)) {
+                family.push(other);
+            }
+        }
+        family
+    }
+
+    fn may_move(&self, volume: &Volume, family: &[&Volume], pool: &Pool) -> Result<(), Refusal> {
+        let object = format!("volume {}", volume.name);
+        if let Some(other) = self.trees.get(volume.vtree).and_then(|tree| tree.moving.as_ref()) {
+            let what = format!(
+                "it shares data with volume {}, which is being moved; try again when that is over",
+                self.name_of_move(other)
+            );
+            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+        }
+        if self.all_moves().count() >= MAX_MOVES {
+            return Err(validate::limit(object, MAX_MOVES, "volumes that are being moved"));
+        }
+        if self.pgs_of(pool.id).next().is_none() {
+            let what = format!("pool {} has no place yet: its {} copies need as many SDSs", pool.name, pool.copies);
+            return Err(Refusal::new(ErrorCode::Precondition, object, what));
+        }
+        if pool.id != volume.pool {
+            let arriving = self.all_moves().filter(|(tree, moving)| moving.to_pool == pool.id && tree.pool != pool.id);
+            let arriving = arriving.flat_map(|(_, moving)| &moving.volumes).filter_map(|id| self.volumes.get(*id));
+            let bytes = arriving.chain(family.iter().copied()).map(Volume::promised).fold(0, u64::saturating_add);
+            self.room_for(&object, pool, ByteCount(bytes), ByteCount(0))?;
+        }
+        self.follows_layers(pool.id)
+    }
+
+    /// A client of an older release would fail the requests that it has under way at the switch.
+    fn clients_follow(&self, volumes: &[VolumeId]) -> Result<(), Refusal> {
+        for mapping in volumes.iter().flat_map(|volume| self.mappings_of(*volume)) {
+            let sdc = self.sdcs.get(mapping.sdc);
+            if let Some(sdc) = sdc.filter(|sdc| sdc.registration.as_ref().is_some_and(Registration::ignores_layers)) {
+                let what =
+                    format!("it is mapped to sdc {}, which cannot follow a move; upgrade that, or unmap it", sdc.name);
+                let object = format!("volume {}", self.name_of_volume(mapping.volume));
+                return Err(Refusal::new(ErrorCode::Precondition, object, what));
+            }
+        }
+        Ok(())
+    }
+
+    fn cut_for_round(&mut self, context: Context, volumes: &[VolumeId], last: bool) -> Result<(), Refusal> {
+        self.may_begin_cuts()?;
+        let mut beginning = Beginning::new(Purpose::Move { last });
+        for volume in volumes.iter().filter_map(|id| self.volumes.get(*id)).filter(|volume| !volume.frozen) {
+            beginning.add(self, volume, "")?;
+        }
+        self.begin(context, beginning);
+        Ok(())
+    }
+
+    /// The cut of a move has ended.
+    pub(super) fn begin_round(&mut self, cut: &Cut, last: bool) {
+        let Some(volume) = cut.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return };
+        self.trees.update(volume.vtree, |tree| {
+            if let Some(moving) = &mut tree.moving {
+                moving.next_round(&tree.layers, cut.volumes.iter().map(|one| one.from).collect(), last);
+            }
+        });
+    }
+
+    pub(super) fn advance_move(&mut self, context: Context, advance: &proto::AdvanceMove) -> Effect {
+        let stale = || Refusal::new(ErrorCode::Stale, format!("move {}", advance.to_tree_id), "it is at another step");
+        let is_there = |(_, moving): &(&VolumeTree, &Move)| {
+            (moving.to_tree.get(), moving.round) == (advance.to_tree_id, advance.round)
+                && self.cut_of_move(moving).is_none()
+        };
+        let (tree, moving) = self.all_moves().find(is_there).ok_or_else(stale)?;
+        let (tree, moving) = (tree.clone(), moving.clone());
+        match (advance.step(), moving.last) {
+            (MoveStep::NextRound, false) => self.cut_for_round(context, &moving.volumes, false)?,
+            (MoveStep::LastRound, false) => self.cut_for_round(context, &moving.volumes, true)?,
+            (MoveStep::Resume, true) => {
+                self.trees.update(tree.id, |tree| tree.moving = Some(Move { last: false, ..moving }))
+            }
+            (MoveStep::Switch, true) => self.switch_trees(tree, &moving)?,
+            (MoveStep::Unspecified, _)
+            | (MoveStep::NextRound | MoveStep::LastRound, true)
+            | (MoveStep::Resume | MoveStep::Switch, false) => return Err(stale()),
+        }
+        done(advance.to_tree_id)
+    }
+
+    /// The new tree begins as a copy of the old one. Each then lets go of the layers that only the other's volumes have.
+    fn switch_trees(&mut self, tree: VolumeTree, moving: &Move) -> Result<(), Refusal> {
+        self.clients_follow(&moving.volumes)?;
+        self.trees.update(tree.id, |tree| tree.moving = None);
+        self.trees.put(VolumeTree { id: moving.to_tree, pool: moving.to_pool, moving: None, ..tree });
+        for (nth, id) in moving.volumes.iter().enumerate() {
+            self.volumes.update(*id, |volume| {
+                (volume.vtree, volume.pool) = (moving.to_tree, moving.to_pool);
+                // A writable snapshot that leaves its volume behind is a volume like any other.
+                volume.of = volume.of.filter(|_| nth > 0);
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn abandon_move(&mut self, abandon: &proto::AbandonMove) -> Effect {
+        let to_tree = match abandon.to_tree_id {
+            0 => self.move_of(self.named_volume(&abandon.volume)?).map(|moving| moving.to_tree),
+            id => Some(VtreeId(id)),
+        };
+        let Some(tree) = self.all_moves().find(|(_, moving)| Some(moving.to_tree) == to_tree).map(|(tree, _)| tree.id)
+        else {
+            return Err(Refusal::new(
+                ErrorCode::Precondition,
+                format!("volume {}", abandon.volume),
+                "it is not being moved",
+            ));
+        };
+        self.drop_move(tree);
+        done(tree.get())
+    }
+
+    /// Ends the move out of a tree, with its cut. The volumes go on with the heads that they have.
+    pub(in crate::state) fn drop_move(&mut self, tree: VtreeId) {
+        let cut = self.trees.get(tree).and_then(|tree| self.cut_of_move(tree.moving.as_ref()?)).cloned();
+        if let Some(cut) = cut {
+            cut.volumes.iter().for_each(|one| self.volumes.update(one.volume, |volume| volume.cut = None));
+            self.cuts.remove(cut.id);
+        }
+        self.trees.update(tree, |tree| tree.moving = None);
+    }
+
+    /// Ends the moves into pools where the running command gives up acknowledged writes (S12, S26). Blocks that were copied
+    /// may be among those, and the volumes would arrive with holes.
+    pub(in crate::state) fn drop_damaged_moves(&mut self) {
+        let forced = self.pgs.changes().filter(|(_, before, now)| {
+            before.zip(*now).is_some_and(|(before, now)| now.forced && now.config.epoch != before.config.epoch)
+        });
+        let is_reset = |device: Option<&Device>| {
+            device
+                .and_then(|device| device.refused.as_ref())
+                .is_some_and(|refused| refused.given_up || refused.as_it_is)
+        };
+        let reset = self.devices.changes().filter(|(_, before, now)| is_reset(*now) && !is_reset(*before));
+        let pools: BTreeSet<PoolId> =
+            forced.map(|(pg, ..)| pg.pool).chain(reset.filter_map(|(.., now)| now?.pool)).collect();
+        for pool in pools {
+            let damaged: Vec<VtreeId> =
+                self.all_moves().filter(|(_, moving)| moving.to_pool == pool).map(|(tree, _)| tree.id).collect();
+            damaged.into_iter().for_each(|tree| self.drop_move(tree));
+        }
+    }
+
+    pub(super) fn not_being_moved(&self, volume: &Volume) -> Result<(), Refusal> {
+        let Some(moving) = self.move_of(volume) else { return Ok(()) };
+        let what = format!(
+            "it is being moved; wait for that, or end it with `pflex volume move {} --cancel`",
+            self.name_of_move(moving)
+        );
+        Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
+    }
+
+    pub(super) fn name_of_move(&self, moving: &Move) -> &str {
+        moving.volumes.first().map_or("", |volume| self.name_of_volume(*volume))
+    }
+
+    /// Rounds are no events.
+    pub(super) fn has_ended_cut_of_move(&self) -> bool {
+        self.cuts.changes().any(|(_, before, _)| before.is_some_and(|cut| matches!(cut.purpose, Purpose::Move { .. })))
+    }
+
+    /// Of the move that the running command has begun, finished, or abandoned for this reason.
+    pub(super) fn move_deed(&self, abandoned: Option<&str>) -> Option<Deed> {
+        let (moving, begins) = self.trees.changes().find_map(|(_, before, now)| {
+            let [before, now] = [before, now].map(|tree| tree.and_then(|tree| tree.moving.as_ref()));
+            Some((before.xor(now)?, now.is_some()))
+        })?;
+        let pool = &self.pools.get(moving.to_pool)?.name;
+        let deed = |what| Deed::new("volume.move", format!("volume {}", self.name_of_move(moving)), what);
+        Some(match abandoned {
+            Some(why) => deed(format!("was not moved to pool {pool}: {why}")).severe(Severity::Warning),
+            None if begins => deed(format!("is being copied to pool {pool} with its snapshots")),
+            None => deed(format!("is in pool {pool} now, and shares data with its own snapshots only")),
+        })
+    }
+}

@@ -1,0 +1,171 @@
+//! Conversations about moving and flattening volumes.
+
+use pflex_proto::{
+    ids::{LayerId, LogTime},
+    pb::MoveProgress,
+    tree::Move,
+};
+
+use super::{
+    cuts::{begin, end, retry, take},
+    promotion::{freeze, promote},
+    reshaping::{restore, shrink},
+    snapshots::{clone, delete_volume, refused, sees, thaw, volume},
+    world::{
+        GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, lost, map, register_sdc, register_sds,
+        returned,
+    },
+};
+use crate::{
+    command::{
+        Body, ErrorCode,
+        proto::{self, MoveStep},
+    },
+    upkeep::cuts::Rounds,
+};
+
+pub(super) fn begin_move(volume: &str, pool: &str) -> Body {
+    Body::BeginMove(proto::BeginMove { volume: volume.into(), pool: pool.into() })
+}
+
+pub(super) fn cancel(volume: &str) -> Body {
+    Body::AbandonMove(proto::AbandonMove { volume: volume.into(), ..Default::default() })
+}
+
+/// Of the first move that there is.
+pub(super) fn advance(world: &World, step: MoveStep) -> Body {
+    let (to_tree_id, round) = moving(world).map_or((0, 0), |moving| (moving.to_tree.get(), moving.round));
+    Body::AdvanceMove(proto::AdvanceMove { to_tree_id, round, step: step.into() })
+}
+
+fn moving(world: &World) -> Option<&Move> {
+    world.state.all_moves().next().map(|(_, moving)| moving)
+}
+
+/// Ends the cut of a round, at its second attempt.
+fn end_cut(world: &mut World) {
+    let cut = world.state.all_cuts().next().unwrap().id.0;
+    world.ok(retry(cut, 1));
+    world.ok(end(cut, 2));
+    assert!(world.reloaded() == world.state);
+}
+
+/// From the first cut to the end.
+pub(super) fn finish(world: &mut World) {
+    end_cut(world);
+    world.ok(advance(world, MoveStep::LastRound));
+    end_cut(world);
+    world.ok(advance(world, MoveStep::Switch));
+}
+
+/// Volume `v` in pool `p` with a snapshot `a` and its clone `c`, and an empty pool `q`.
+fn world() -> World {
+    let mut world = World::with_sds(2);
+    world.ok(create_volume("v", GIB));
+    take(&mut world, &[("v", "a")]);
+    world.ok(clone("v@a", "c"));
+    world.ok(create_pool("q", 1, 8));
+    refused(&mut world, begin_move("v", "q"), ErrorCode::Precondition, "has no place yet");
+    world.ok(create_sds("s3"));
+    let Body::RegisterComponent(mut register) = register_sds(3, 3, 1) else { unreachable!() };
+    register.devices[0].pool = "q".into();
+    world.ok(Body::RegisterComponent(register));
+    world
+}
+
+#[test]
+fn a_volume_moves_with_its_snapshots_and_without_its_clones() {
+    let mut world = world();
+    refused(&mut world, begin_move("v@a", "q"), ErrorCode::Precondition, "moves with its volume");
+    world.ok(begin_move("v", "q"));
+    for disturbs in [
+        delete_volume("v@a"),
+        thaw("v@a"),
+        begin(&[("v", "b")]),
+        shrink("v", 4096),
+        restore("v@a", false),
+        begin_move("v", "p"),
+        begin_move("c", "q"),
+    ] {
+        refused(&mut world, disturbs, ErrorCode::Precondition, "being moved");
+    }
+    refused(&mut world, delete(proto::Object::Pool, "q"), ErrorCode::InUse, "moving there");
+    world.ok(begin_move("v", "q"));
+    finish(&mut world);
+    assert_eq!(["v", "v@a", "c"].map(|name| volume(&world, name).pool.get()), [2, 2, 1]);
+    let layers = |name| world.state.tree(volume(&world, name).vtree).unwrap().layers.live.len();
+    assert_eq!((layers("v"), layers("c"), sees(&world, "v", "v@a")), (2, 1, true));
+}
+
+#[test]
+fn a_flattened_clone_gets_what_it_shared_as_one_layer_of_its_own() {
+    let mut world = world();
+    world.ok(begin_move("c", ""));
+    end_cut(&mut world);
+    assert_eq!(moving(&world).unwrap().copying, [LayerId(volume(&world, "c").head.get() - 1)].into());
+    world.ok(cancel("c"));
+    world.ok(begin_move("c", ""));
+    finish(&mut world);
+    assert_ne!(volume(&world, "c").vtree, volume(&world, "v").vtree);
+    world.ok(begin_move("c", ""));
+    assert!(moving(&world).is_none(), "there is nothing more to flatten");
+}
+
+#[test]
+fn a_volume_with_all_its_snapshots_can_still_move_and_shrink() {
+    let mut world = world();
+    (1..126).for_each(|n| take(&mut world, &[("v", &format!("s{n}"))]));
+    world.ok(begin_move("v", "q"));
+    finish(&mut world);
+    world.ok(shrink("v", 4096));
+    end_cut(&mut world);
+    assert_eq!((volume(&world, "v").size.get(), volume(&world, "v@s125").pool.get()), (4096, 2));
+}
+
+#[test]
+fn the_leader_switches_only_after_a_last_round_that_every_group_has_copied() {
+    let (mut world, mut rounds) = (world(), Rounds::default());
+    world.ok(begin_move("v", "q"));
+    end_cut(&mut world);
+    let to_tree_id = moving(&world).unwrap().to_tree.get();
+    let mut look = |world: &World, round, groups: u32, now| {
+        let report =
+            MoveProgress { to_tree_id, round, pg_count: 8, done_pgs: (0..groups).collect(), ..Default::default() };
+        rounds.look(&world.state, &[&report], LogTime(now))
+    };
+    assert_eq!(look(&world, 1, 7, 0), []);
+    assert_eq!(look(&world, 1, 8, 50), [advance(&world, MoveStep::LastRound)]);
+    assert_eq!(look(&world, 1, 8, 900), [advance(&world, MoveStep::NextRound)]);
+    world.ok(advance(&world, MoveStep::LastRound));
+    end_cut(&mut world);
+    assert_eq!(look(&world, 1, 8, 1_000), [], "that is of the round before");
+    assert_eq!(look(&world, 2, 8, 1_010), [advance(&world, MoveStep::Switch)]);
+    assert_eq!(look(&world, 2, 7, 9_000), [advance(&world, MoveStep::Resume)]);
+    world.ok(advance(&world, MoveStep::Resume));
+    assert_eq!(world.refused(advance(&world, MoveStep::Switch)), ErrorCode::Stale, "the volume may be written again");
+    assert_eq!(look(&world, 2, 7, 9_100), [], "what is left of the round is still to be copied");
+}
+
+#[test]
+fn a_forced_promotion_in_the_new_pool_ends_a_move() {
+    let mut world = world();
+    world.ok(begin_move("c", ""));
+    let pg = world.pg_between(1, 2);
+    for body in [lost(2, 2), lost(1, 1), returned(2, 2, 1), freeze(pg, 2)] {
+        world.ok(body);
+    }
+    assert!(moving(&world).is_some());
+    world.ok(promote(&world, pg, 2));
+    assert!(moving(&world).is_none() && volume(&world, "c").cut.is_none());
+}
+
+#[test]
+fn a_client_that_cannot_follow_keeps_its_volume_from_moving() {
+    let mut world = world();
+    for body in [create_sdc("host"), register_sdc("host", 9), map("v", "host")] {
+        world.ok(body);
+    }
+    refused(&mut world, begin_move("v", "q"), ErrorCode::Precondition, "cannot follow a move");
+    world.ok(Body::NoteLayerSupport(proto::NoteLayerSupport { process_ids: vec![vec![9; 16]] }));
+    world.ok(begin_move("v", "q"));
+}

@@ -1,0 +1,51 @@
+//! In what a volume differs from a snapshot, as the primaries know it from their layers. No data is read.
+//!
+//! A block differs if the two take it from different layers, so one that was written with the same bytes again differs too.
+
+use futures::{StreamExt, TryStreamExt, pin_mut, stream};
+use pflex_proto::data::AllocationReply;
+use pflex_proto::ids::VolumeId;
+
+use super::super::link::{Answer, Operation};
+use super::super::plan::Part;
+use super::allocation::{MOST_CHUNKS, QUESTIONS_AT_ONCE, add};
+use super::{Attempts, Target, Volume};
+use crate::block::{ByteRange, Extent, Extents, IoError};
+
+impl Volume {
+    /// The extents of a range from its start, `most` at most and perhaps not all of it. Those that are called data differ
+    /// from the frozen volume `since`; those that are called holes are the same.
+    ///
+    /// # Errors
+    /// When `since` is no snapshot of the same tree, or a primary does not answer in time.
+    pub async fn changes(&self, since: VolumeId, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
+        let parts = self.spec().layout.parts(range).take(MOST_CHUNKS);
+        let answers = stream::iter(parts.map(|part| self.changes_of(since, part))).buffered(QUESTIONS_AT_ONCE);
+        pin_mut!(answers);
+        let mut extents = Extents::new(most);
+        while !extents.is_full()
+            && let Some((part, reply)) = answers.try_next().await?
+        {
+            add(&mut extents, part, Some(&reply));
+        }
+        Ok(extents.into_list())
+    }
+
+    async fn changes_of(&self, since: VolumeId, part: Part) -> Result<(Part, AllocationReply), IoError> {
+        match self.attempt(part, self.engine.patience.io_deadline, &mut Comparing(since)).await? {
+            Answer::Allocation(reply) => Ok((part, reply)),
+            Answer::Read(_) | Answer::Zeros(_) | Answer::Done | Answer::Written(_) | Answer::Flushed(_) => {
+                Err(IoError::Failed("a question about changes was answered as something else".to_owned()))
+            }
+        }
+    }
+}
+
+/// Like a read, it may be sent any number of times.
+struct Comparing(VolumeId);
+
+impl Attempts for Comparing {
+    fn next(&mut self, _target: Target) -> Operation {
+        Operation::Changes(self.0)
+    }
+}

@@ -1,0 +1,141 @@
+//! The stream on which the MDM leader orders cuts, and hears what the devices have to say about layers.
+//!
+//! It only carries messages. It is apart from the beats because those are answered once a second and may be dropped, while
+//! applications wait for a cut. It follows the leader that the beats have found.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use pflex_common::mdm::Connection;
+use pflex_proto::pb::{
+    CutAnswer, CutOrder, CutStep, DeviceCensus, DeviceLayers, LayersHello, LayersReport, cuts_client::CutsClient,
+    layers_order::Order, layers_report::Report,
+};
+use tokio::{sync::mpsc, task::JoinSet, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::Server;
+use crate::worker::{Command, DeviceHandle};
+
+/// Reports on their way: three answers of each device to some dozens of cuts at once.
+const MAX_REPORTS: usize = 4096;
+/// While so many are on their way, devices report nothing but answers.
+const MAX_BACKLOG: usize = 32;
+/// Between two looks for new devices, or for room in the stream.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Before the same leader is asked again. It may be of a release without snapshots.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// For the leader to take the stream.
+const OPEN_PATIENCE: Duration = Duration::from_secs(3);
+/// The leader has given an attempt up by then.
+const PREPARE_PATIENCE: Duration = Duration::from_secs(15);
+
+/// Until the process ends.
+pub(super) async fn run(server: Arc<Server>) {
+    let mut leader = server.leader.subscribe();
+    loop {
+        let connection = leader.borrow_and_update().clone();
+        tokio::select! {
+            _ = leader.changed() => {}
+            () = keep_following(&server, connection) => {}
+        }
+    }
+}
+
+async fn keep_following(server: &Server, leader: Option<Connection>) {
+    let Some(connection) = leader else { return std::future::pending().await };
+    loop {
+        let ended = follow(server, connection.clone()).await;
+        tracing::debug!(?ended, "the stream of cuts ended");
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn follow(server: &Server, connection: Connection) -> Result<(), Status> {
+    let (leader, reports) = mpsc::channel(MAX_REPORTS);
+    let hello = LayersHello { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
+    tell(&leader, Report::Hello(hello)).await;
+    let opened = timeout(OPEN_PATIENCE, CutsClient::new(connection).follow(ReceiverStream::new(reports))).await;
+    let mut orders = opened.map_err(|_| Status::deadline_exceeded("the leader is silent"))??.into_inner();
+    // The tasks end with the stream.
+    let (mut tasks, mut reporting) = (JoinSet::new(), HashSet::new());
+    let mut look = tokio::time::interval(PAUSE);
+    loop {
+        tokio::select! {
+            order = orders.message() => {
+                let Some(order) = order? else { return Ok(()) };
+                pass_on(server, order.order, &leader, &mut tasks);
+            }
+            _ = look.tick() => {
+                for device in server.devices().iter().filter(|device| reporting.insert(device.own)) {
+                    tasks.spawn(report(device, leader.clone()));
+                }
+            }
+            Some(_) = tasks.join_next() => {}
+        }
+    }
+}
+
+/// A data thread that has no room for an order hangs; the attempt fails then.
+fn pass_on(server: &Server, order: Option<Order>, leader: &mpsc::Sender<LayersReport>, tasks: &mut JoinSet<()>) {
+    let devices = server.devices();
+    match order {
+        Some(Order::Cut(order)) => {
+            let named = devices.iter().filter(|device| order.device_ids.contains(&device.own.device.0));
+            if order.step() == CutStep::Prepare {
+                tasks.spawn(prepare(named.cloned().collect(), order, leader.clone()));
+                return;
+            }
+            for device in named {
+                device.offer(Command::Cut(order.clone(), leader.clone()));
+            }
+        }
+        Some(Order::InForce(in_force)) => {
+            let reported = Arc::new(in_force.devices);
+            for device in devices.iter() {
+                device.offer(Command::TreesInForce(Arc::clone(&reported)));
+            }
+        }
+        // Of a newer release.
+        None => {}
+    }
+}
+
+/// L2: answers when the map of the attempt is in force at these devices.
+async fn prepare(devices: Vec<DeviceHandle>, order: CutOrder, leader: mpsc::Sender<LayersReport>) {
+    let CutOrder { cut_id, attempt, step, revision, .. } = order;
+    for device in devices {
+        let mut in_force = device.counters.in_force.subscribe();
+        if !matches!(timeout(PREPARE_PATIENCE, in_force.wait_for(|at| at.0 >= revision)).await, Ok(Ok(_))) {
+            return;
+        }
+    }
+    tell(&leader, Report::Cut(CutAnswer { cut_id, attempt, step, ..CutAnswer::default() })).await;
+}
+
+/// Tells what a device has published, and each change of it, until the device is gone.
+fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Future<Output = ()> + use<> {
+    let device_id = device.own.device.0;
+    let (mut layers, mut census) = (device.counters.layers.subscribe(), device.counters.census.subscribe());
+    layers.mark_changed();
+    census.mark_changed();
+    async move {
+        loop {
+            // A census can be large, and the newest is enough.
+            while leader.capacity() < MAX_REPORTS - MAX_BACKLOG {
+                tokio::time::sleep(PAUSE).await;
+            }
+            let report = tokio::select! {
+                Ok(()) = layers.changed() => Report::Layers(DeviceLayers { device_id, ..layers.borrow().clone() }),
+                Ok(()) = census.changed() => Report::Census(DeviceCensus { device_id, ..census.borrow().clone() }),
+                else => return,
+            };
+            tell(&leader, report).await;
+        }
+    }
+}
+
+async fn tell(leader: &mpsc::Sender<LayersReport>, report: Report) {
+    // If the stream has ended, the next one says everything again.
+    drop(leader.send(LayersReport { report: Some(report) }).await);
+}

@@ -1,0 +1,144 @@
+//! This device's part in cuts: it puts maps in force, closes and opens gates as the leader says, and tells it when the
+//! closed layers are on disk on every in-sync copy (L7).
+//!
+//! Orders may come twice, late, or from a leader that is none any more. Each names its attempt, and one that is not running
+//! by the map in force is ignored.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use pflex_common::map::{ClusterMap, VolumeInfo};
+use pflex_proto::{
+    geometry::{BLOCK_SIZE, CHUNK_SIZE, locate},
+    ids::{ByteOffset, ChunkId, LayerId, PgId, Sequence},
+    pb::{CutAnswer, CutOrder, CutStep, LayersReport, layers_report::Report},
+};
+use tokio::sync::mpsc;
+
+use super::{heads::Attempt, worker::Worker};
+use crate::{payload::Payload, replication::Event};
+
+/// The attempts that have closed here and whose end the map has not told yet.
+pub(super) type Closings = BTreeMap<Attempt, Closing>;
+
+/// An attempt that has closed here.
+#[derive(Debug)]
+pub(super) struct Closing {
+    /// The led groups that are not settled yet, each with the last sequence that it had ordered when the gate closed.
+    unsettled: Vec<(PgId, Sequence)>,
+    /// Who waits to hear that all are settled.
+    leader: Option<mpsc::Sender<LayersReport>>,
+}
+
+impl Worker {
+    /// The trees and configurations of a map are on disk. Heads and trees go first, so that they come with the lead (L5).
+    pub(super) fn put_in_force(&mut self, map: &Arc<ClusterMap>, configurations: Vec<(PgId, Event<Payload>)>) {
+        let has_other_trees = !map.trees.is_same(&self.heads.map().trees);
+        let pool = |map: &ClusterMap| map.devices.get(&self.own.device).and_then(|device| device.pool);
+        let has_other_pool = pool(map) != pool(self.heads.map());
+        let raised = self.heads.follow(Arc::clone(map));
+        self.call_back(&raised);
+        self.closings.retain(|attempt, _| self.heads.has_closed(*attempt));
+        if has_other_trees {
+            // The tree that a move fills has the layers of the one that it leaves.
+            let targets = map.moves().map(|(tree, moving)| (moving.to_tree, Arc::clone(&tree.layers)));
+            let trees = map.trees.values().map(|tree| (tree.id, Arc::clone(&tree.layers)));
+            let trees = Arc::new(trees.chain(targets).collect());
+            self.tell_all(|| Event::Trees(Arc::clone(&trees)));
+            self.trees = trees;
+        }
+        // The devices of a pool that this one has just joined wait for its word, too.
+        if has_other_trees || (has_other_pool && !map.trees.is_empty()) {
+            self.merging.trees_changed();
+        }
+        self.events.extend(configurations);
+        self.decide();
+        self.follow_moves();
+        self.release_gate();
+        self.counters.in_force.send_replace(map.revision);
+    }
+
+    pub(super) fn on_cut_order(&mut self, order: &CutOrder, leader: mpsc::Sender<LayersReport>) {
+        let attempt = Attempt { cut: order.cut_id, number: order.attempt };
+        let mut answer = self.cut_answer(attempt, order.step());
+        match order.step() {
+            CutStep::Close => self.close_gate(attempt),
+            CutStep::Open => answer.unbroken = self.heads.open(attempt),
+            CutStep::Unspecified | CutStep::Prepare | CutStep::Settle => return,
+        }
+        let Some(closing) = self.closings.get_mut(&attempt) else { return };
+        tell(&leader, answer);
+        if order.step() == CutStep::Open {
+            closing.leader = Some(leader);
+            self.release_gate();
+        }
+    }
+
+    fn close_gate(&mut self, attempt: Attempt) {
+        let raised = self.heads.close(attempt, self.time());
+        if raised.is_empty() {
+            return;
+        }
+        // First, because nothing may be ordered into the old layers after the sequences are noted.
+        self.call_back(&raised);
+        let last = |pg| self.slots.get(&pg).map(|slot| slot.core.status().last).unwrap_or_default();
+        let unsettled = self.led_groups().map(|pg| (pg, last(pg))).collect();
+        self.closings.insert(attempt, Closing { unsettled, leader: None });
+    }
+
+    /// The groups that this device leads by the map in force.
+    pub(super) fn led_groups(&self) -> impl Iterator<Item = PgId> {
+        let groups = self.heads.map().pgs.values();
+        groups.filter(|config| config.primary == Some(self.own.device)).map(|config| config.pg)
+    }
+
+    /// Every turn of the loop: opens gates whose time is over, and reports attempts that have settled.
+    pub(super) fn advance_cuts(&mut self) {
+        if self.closings.is_empty() {
+            return;
+        }
+        let now = self.time();
+        if self.heads.expires_at().is_some_and(|at| at <= now) {
+            self.heads.expire(now);
+            self.release_gate();
+        }
+        let mut settled = Vec::new();
+        for (attempt, closing) in &mut self.closings {
+            // A group that is being opened may still take or undo writes of the primary before (S1).
+            closing.unsettled.retain(|(pg, last)| {
+                !self.slots.get(pg).is_some_and(|slot| slot.core.is_serving() && slot.core.status().committed >= *last)
+            });
+            if closing.unsettled.is_empty() {
+                settled.extend(closing.leader.take().map(|leader| (*attempt, leader)));
+            }
+        }
+        for (attempt, leader) in settled {
+            let data_at_byte = self.heads.volumes_of(attempt).find_map(|volume| self.data_in_the_way(volume));
+            tell(&leader, CutAnswer { data_at_byte, ..self.cut_answer(attempt, CutStep::Settle) });
+        }
+    }
+
+    /// S16: the first byte of data that a shrink would cut off in the groups led here, if it may not.
+    fn data_in_the_way(&self, volume: &VolumeInfo) -> Option<u64> {
+        let map = self.heads.map();
+        let from = volume.layers.cut.filter(|cut| cut.must_be_empty)?.hold_from_byte?;
+        let view = map.trees.get(&volume.vtree)?.layers.view(volume.layers.head);
+        let (index, offset) = locate(ByteOffset(from));
+        let leads = |pg: &PgId| map.pgs.get(pg).is_some_and(|config| config.primary == Some(self.own.device));
+        let tail = self.store.places_of_tree(ChunkId { vtree: volume.vtree, layer: LayerId(0), index });
+        tail.filter(|place| leads(&place.pg)).find_map(|place| {
+            let first = if place.id.index == index { (offset / BLOCK_SIZE) as u16 } else { 0 };
+            let block = place.first_data(&view, first)?;
+            Some(place.id.index.0 * u64::from(CHUNK_SIZE) + u64::from(block) * u64::from(BLOCK_SIZE))
+        })
+    }
+
+    fn cut_answer(&self, attempt: Attempt, step: CutStep) -> CutAnswer {
+        let device = Some(self.own.into());
+        CutAnswer { cut_id: attempt.cut, attempt: attempt.number, step: step.into(), device, ..CutAnswer::default() }
+    }
+}
+
+fn tell(leader: &mpsc::Sender<LayersReport>, answer: CutAnswer) {
+    // An answer that is lost fails the attempt, and the leader begins another one.
+    drop(leader.try_send(LayersReport { report: Some(Report::Cut(answer)) }));
+}

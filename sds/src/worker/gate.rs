@@ -1,0 +1,160 @@
+//! The way of an admitted read or write to its core, and the queue in which it waits if [`super::heads`] says so.
+//!
+//! A request waits after admission, because the sequences of a session must rise, and before its layer and its space are
+//! decided. It is pending like any other, so a newer session or a revocation discards it (S9, S20), and its token is
+//! checked again when it goes on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_proto::{
+    data::{IoHeader, RefusalCode},
+    ids::{ChunkId, LayerId, PgId, VolumeId},
+};
+
+use super::{pending::Asks, worker::Worker};
+use crate::{
+    admission::{Intent, Refused},
+    payload::Payload,
+    replication::{ClientRead, ClientWrite, Event, Extent, Head, RequestId, WriteKind},
+    store::BlockRange,
+};
+
+/// Memory for requests that wait: what a fast device takes in during the longest pause of a snapshot.
+const MAX_BYTES: usize = 64 << 20;
+/// What a request takes beside its data.
+const OVERHEAD_BYTES: usize = 1 << 10;
+/// Writes up to this length may use half of the space that is kept spare, in volumes that have data. To delete a file on a full
+/// pool, a file system writes its journal, some of it to places that it never used.
+const SMALL_WRITE: u32 = 256 << 10;
+
+/// A request whose head is not decided yet.
+#[derive(Debug)]
+pub(super) struct Admitted {
+    pub(super) io: IoHeader,
+    /// None for a read.
+    pub(super) write: Option<ClientWrite<Payload>>,
+}
+
+/// The requests that wait, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    waiting: BTreeMap<RequestId, Admitted>,
+    bytes: usize,
+}
+
+impl Admitted {
+    fn bytes(&self) -> usize {
+        let has_data = self.write.as_ref().is_some_and(|write| matches!(write.kind, WriteKind::Data(_)));
+        OVERHEAD_BYTES + if has_data { self.io.length as usize } else { 0 }
+    }
+}
+
+impl Gate {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) fn holds(&self, request: RequestId) -> bool {
+        self.waiting.contains_key(&request)
+    }
+
+    /// Whether the request was here.
+    pub(super) fn take_out(&mut self, request: RequestId) -> bool {
+        self.waiting.remove(&request).inspect(|admitted| self.bytes -= admitted.bytes()).is_some()
+    }
+
+    /// Whether there was room for it.
+    fn hold(&mut self, request: RequestId, admitted: Admitted) -> bool {
+        let fits = self.bytes + admitted.bytes() <= MAX_BYTES;
+        if fits {
+            self.bytes += admitted.bytes();
+            self.waiting.insert(request, admitted);
+        }
+        fits
+    }
+}
+
+impl Worker {
+    /// Hands a pending request to its core, or lets it wait.
+    pub(super) fn submit(&mut self, request: RequestId, admitted: Admitted) {
+        let (io, writes) = (admitted.io, admitted.write.is_some());
+        let Some(head) = self.head_for(&io, writes).filter(|_| !writes || self.moves.admits_write(&io)) else {
+            if !self.gate.hold(request, admitted) {
+                self.turn_away(request, RefusalCode::Busy, "too many requests wait for a snapshot or a move".into());
+            }
+            return;
+        };
+        // L8: the cores know places, whatever layer the request names.
+        let chunk = ChunkId { layer: LayerId(0), ..io.chunk };
+        match admitted.write {
+            Some(write) => {
+                self.submit_write(io.pg, ClientWrite { chunk, head, spare: io.length <= SMALL_WRITE, ..write })
+            }
+            None => {
+                let extent = Extent { offset: io.offset, length: io.length };
+                self.ask(io.pg, request, Event::Read(ClientRead { request, epoch: io.epoch, chunk, head, extent }));
+            }
+        }
+    }
+
+    /// What an admitted request writes and sees; none: it has to wait.
+    pub(super) fn head_for(&mut self, io: &IoHeader, writes: bool) -> Option<Head> {
+        if self.map.trees.contains_key(&io.chunk.vtree) { self.heads.pass(io, writes) } else { Some(Head::default()) }
+    }
+
+    /// Sees to the space of a write whose head is decided, and hands it to its core.
+    pub(super) fn submit_write(&mut self, pg: PgId, mut write: ClientWrite<Payload>) {
+        let (request, place, layer) = (write.request, write.chunk, write.head.layer);
+        let serves = self.slots.get(&pg).is_some_and(|slot| slot.core.is_serving());
+        let range = BlockRange::around(write.extent.offset, write.extent.length).unwrap_or(BlockRange::WHOLE);
+        let needs_space = serves && matches!(write.kind, WriteKind::Data(_));
+        write.creates_chunk = needs_space && !self.store.has_room(ChunkId { layer, ..place }, range);
+        write.spare = write.spare && write.creates_chunk && self.store.has_chunk_of(place.vtree);
+        // S4: a unit here is set aside before the core orders anything. The core does that at the other copies, and for
+        // the blocks of higher layers at all of them (L14).
+        if write.creates_chunk && layer == LayerId(0) {
+            if !self.store.reserve(pg, place, self.kept_from_clients(write.spare)) {
+                let spare = self.spare_units();
+                let why =
+                    format!("device {} has no space for another chunk; {spare} MiB are kept spare", self.own.device);
+                return self.turn_away(request, RefusalCode::NoSpace, why);
+            }
+            self.pending.set_creates(request, place);
+        }
+        self.ask(pg, request, Event::Write(write));
+    }
+
+    /// Lets the requests go on that need not wait any more.
+    pub(super) fn release_gate(&mut self) {
+        for (request, admitted) in std::mem::take(&mut self.gate).waiting {
+            let intent = if admitted.write.is_some() { Intent::Write } else { Intent::Read };
+            let Some(authority) = self.pending.get(request).and_then(|pending| pending.authority.as_ref()) else {
+                continue;
+            };
+            match authority.allows(&admitted.io, intent, self.surroundings()) {
+                Ok(()) => self.submit(request, admitted),
+                Err(Refused { code, why, .. }) => self.turn_away(request, code, why),
+            }
+            // Whether the next write has room depends on what this one did.
+            self.decide();
+        }
+    }
+
+    /// L6: writes of these volumes that their cores have not ordered yet name a layer that is closed now. They are refused,
+    /// and their clients send them again.
+    pub(super) fn call_back(&mut self, volumes: &BTreeSet<VolumeId>) {
+        #[cfg(test)]
+        if self.tap.as_ref().is_some_and(|tap| tap.calls_nothing_back) {
+            return;
+        }
+        if volumes.is_empty() {
+            return;
+        }
+        let writes = self.pending.matching(|pending| pending.asks == Asks::Write && volumes.contains(&pending.volume));
+        for (request, pg) in writes.into_iter().filter(|(request, _)| !self.gate.holds(*request)) {
+            self.pending.call_back(request);
+            self.events.push_back((pg, Event::Cancel { request }));
+        }
+        self.decide();
+    }
+}

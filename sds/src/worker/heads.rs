@@ -1,0 +1,187 @@
+//! Which layer each volume writes on this device, and which of its requests must wait. Pure: the map in force, the
+//! leader's orders and the time come in.
+//!
+//! A map is in force once its trees and configurations are on disk here (L13). A device gets the lead of a group with such
+//! a map, so it knows every head that the primary before it may have written.
+//!
+//! **Invariant (L5):** the head of a volume never falls. During an attempt of a cut it is the old layer until the gate
+//! closes, and the new one from then on, or as soon as the map calls the attempt void or over.
+//! **Invariant (L3):** a gate closes once for each attempt.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use pflex_common::map::{ClusterMap, VolumeInfo};
+use pflex_proto::{
+    data::IoHeader,
+    geometry::CHUNK_SIZE,
+    ids::{LayerId, VolumeId},
+    pb,
+    tree::View,
+};
+
+use crate::replication::{Head, Time};
+
+/// A gate opens by itself after this time, and its attempt fails: a leader that dies must not stall applications.
+pub(super) const LONGEST_PAUSE: Duration = Duration::from_millis(40);
+
+/// An attempt of a cut.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Attempt {
+    pub(super) cut: u64,
+    pub(super) number: u32,
+}
+
+/// The gate of an attempt that was told to close.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum GateState {
+    Closed {
+        until: Time,
+    },
+    /// It did what the leader said.
+    Opened,
+    /// It opened by itself.
+    Expired,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Heads {
+    map: Arc<ClusterMap>,
+    /// The volumes of the attempts that can still succeed.
+    cutting: BTreeMap<VolumeId, Attempt>,
+    gates: BTreeMap<Attempt, GateState>,
+    /// Of the volumes that were used since their tree or head last changed.
+    views: HashMap<VolumeId, Arc<View>>,
+}
+
+impl Heads {
+    /// The map in force.
+    pub(super) const fn map(&self) -> &Arc<ClusterMap> {
+        &self.map
+    }
+
+    /// Puts a newer map in force. Returns the volumes that write another layer from now on.
+    pub(super) fn follow(&mut self, map: Arc<ClusterMap>) -> BTreeSet<VolumeId> {
+        let before = std::mem::replace(&mut self.map, map);
+        if before.trees.is_empty() && self.map.trees.is_empty() {
+            return BTreeSet::new();
+        }
+        if !self.map.trees.is_same(&before.trees) {
+            self.views.clear();
+        }
+        let mut raised = BTreeSet::new();
+        for id in self.map.volumes.changed_since(&before.volumes) {
+            let (was, is) = (before.volumes.get(&id), self.map.volumes.get(&id));
+            if was.zip(is).is_some_and(|(was, is)| self.layer(was) != self.layer(is)) {
+                raised.insert(id);
+            }
+            self.views.remove(&id);
+            self.cutting.remove(&id);
+            self.cutting.extend(is.and_then(|volume| running_cut(volume)).map(|cut| (id, attempt_of(cut))));
+        }
+        self.gates.retain(|attempt, _| self.cutting.values().any(|running| running == attempt));
+        raised
+    }
+
+    /// The volumes of an attempt; none unless it is running by the map in force (L2).
+    pub(super) fn volumes_of(&self, attempt: Attempt) -> impl Iterator<Item = &Arc<VolumeInfo>> {
+        let ids = self.cutting.iter().filter(move |(_, running)| **running == attempt);
+        ids.filter_map(|(id, _)| self.map.volumes.get(id))
+    }
+
+    /// Closes the gate of an attempt. Returns the volumes that write another layer from now on: none if the attempt is not
+    /// running, or has closed before.
+    pub(super) fn close(&mut self, attempt: Attempt, now: Time) -> BTreeSet<VolumeId> {
+        let volumes: BTreeSet<VolumeId> = self.volumes_of(attempt).map(|volume| volume.id).collect();
+        if volumes.is_empty() || self.gates.contains_key(&attempt) {
+            return BTreeSet::new();
+        }
+        // Where the map holds the IO that matters (L15), nothing else has to wait.
+        let is_held = self.volumes_of(attempt).all(|volume| held_from(volume).is_some());
+        let gate = if is_held { GateState::Opened } else { GateState::Closed { until: now.plus(LONGEST_PAUSE) } };
+        self.gates.insert(attempt, gate);
+        self.views.retain(|id, _| !volumes.contains(id));
+        volumes
+    }
+
+    /// Opens the gate of an attempt. Returns whether it had stayed closed until the leader said so (L3).
+    pub(super) fn open(&mut self, attempt: Attempt) -> bool {
+        let Some(gate) = self.gates.get_mut(&attempt).filter(|gate| **gate != GateState::Expired) else { return false };
+        *gate = GateState::Opened;
+        true
+    }
+
+    /// Whether an attempt has closed its gate here, and can still succeed by the map.
+    pub(super) fn has_closed(&self, attempt: Attempt) -> bool {
+        self.gates.contains_key(&attempt)
+    }
+
+    /// When the next gate opens by itself.
+    pub(super) fn expires_at(&self) -> Option<Time> {
+        let until = |gate: &GateState| match gate {
+            GateState::Closed { until } => Some(*until),
+            GateState::Opened | GateState::Expired => None,
+        };
+        self.gates.values().filter_map(until).min()
+    }
+
+    /// Opens the gates whose time is over.
+    pub(super) fn expire(&mut self, now: Time) {
+        let over = self.gates.values_mut().filter(|gate| matches!(gate, GateState::Closed { until } if *until <= now));
+        over.for_each(|gate| *gate = GateState::Expired);
+    }
+
+    /// What a request writes and sees; none: it has to wait. It was admitted by a map that may not be in force yet, so it
+    /// also waits for a clone, a move or the right to write a snapshot that is not known here.
+    pub(super) fn pass(&mut self, io: &IoHeader, writes: bool) -> Option<Head> {
+        let volume = self.map.volumes.get(&io.volume).filter(|volume| volume.vtree == io.chunk.vtree)?;
+        if volume.layers.is_plain() {
+            return Some(Head::default());
+        }
+        let gate = running_cut(volume).and_then(|cut| self.gates.get(&attempt_of(cut)));
+        let is_closed = volume.layers.frozen || matches!(gate, Some(GateState::Closed { .. }));
+        let end = io.chunk.index.0 * u64::from(CHUNK_SIZE) + u64::from(io.offset + io.length);
+        if (writes && is_closed) || held_from(volume).is_some_and(|from| end > from) || self.is_switching(volume) {
+            return None;
+        }
+        Some(Head::of(self.layer(volume), self.view(io.volume)?))
+    }
+
+    /// What a volume with layers sees.
+    pub(super) fn view(&mut self, id: VolumeId) -> Option<Arc<View>> {
+        if let Some(view) = self.views.get(&id) {
+            return Some(Arc::clone(view));
+        }
+        let volume = self.map.volumes.get(&id)?;
+        let view = Arc::new(self.map.trees.get(&volume.vtree)?.layers.view(self.layer(volume)));
+        self.views.insert(id, Arc::clone(&view));
+        Some(view)
+    }
+
+    fn layer(&self, volume: &VolumeInfo) -> LayerId {
+        let before_close = running_cut(volume).filter(|cut| !self.has_closed(attempt_of(cut)));
+        before_close.map_or(volume.layers.head, |cut| LayerId(cut.from_layer_id))
+    }
+
+    /// Whether it can be written and is in the last round of a move (L15).
+    fn is_switching(&self, volume: &VolumeInfo) -> bool {
+        let moving = self.map.trees.get(&volume.vtree).and_then(|tree| tree.moving.as_ref());
+        !volume.layers.frozen && moving.is_some_and(|moving| moving.last && moving.volumes.contains(&volume.id))
+    }
+}
+
+fn running_cut(volume: &VolumeInfo) -> Option<&pb::OpenCut> {
+    volume.layers.cut.as_ref().filter(|cut| !cut.void)
+}
+
+fn held_from(volume: &VolumeInfo) -> Option<u64> {
+    running_cut(volume)?.hold_from_byte
+}
+
+const fn attempt_of(cut: &pb::OpenCut) -> Attempt {
+    Attempt { cut: cut.id, number: cut.attempt }
+}

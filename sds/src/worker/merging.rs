@@ -1,0 +1,151 @@
+//! Gives the space of deleted snapshots back: merges layers that count as one, and compacts packed units (L11).
+//!
+//! Newer trees pass three steps before anything is merged by them:
+//! 1. They are put in force here, and the requests that got their heads before are answered.
+//! 2. This device reports their revision, and the leader passes the reports of all devices on.
+//! 3. Every device that serves the pool *by the map in force here* has reported as much. A primary that this map has given
+//!    up is not waited for, because the cores here refuse what it sends.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use pflex_common::map::ClusterMap;
+use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, LayerId, PgId, Revision, VtreeId};
+
+use super::worker::Worker;
+use crate::replication::RequestId;
+
+/// A tick merges about so many places, each with one small journal record, as purges do.
+const MERGED_PER_TICK: usize = 64;
+/// Places that a tick looks at for something to merge or compact: a TiB in a minute.
+const SEEN_PER_TICK: usize = 1024;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Merging {
+    /// Trees have changed since the last map entered step 1.
+    has_news: bool,
+    /// Step 1, with the last request of before.
+    draining: Option<(Revision, RequestId)>,
+    /// Step 2: what each device has reported, by its id.
+    reported: Arc<HashMap<u32, u64>>,
+    /// Step 3: a map, and the revision of its newest tree. It is kept until it passes, so that a stream of changes starves
+    /// nothing.
+    candidate: Option<(Arc<ClusterMap>, Revision)>,
+    /// The map whose trees have passed.
+    agreed: Arc<ClusterMap>,
+    /// The trees of the next sweep, and those of the present one.
+    due: BTreeSet<VtreeId>,
+    sweeping: BTreeSet<VtreeId>,
+    merged_to: Option<ChunkId>,
+    compacted_to: Option<ChunkId>,
+}
+
+impl Merging {
+    pub(super) const fn trees_changed(&mut self) {
+        self.has_news = true;
+    }
+
+    pub(super) fn hear(&mut self, reported: Arc<HashMap<u32, u64>>) {
+        self.reported = reported;
+    }
+
+    /// The census has found places of this tree to merge: they were busy during the last sweep, or written since.
+    pub(super) fn sweep_again(&mut self, tree: VtreeId) {
+        self.due.insert(tree);
+    }
+}
+
+impl Worker {
+    /// Every tick.
+    pub(super) fn merge(&mut self) {
+        self.report_trees();
+        self.agree_on_trees();
+        if !self.may_tidy() {
+            return;
+        }
+        if self.merging.sweeping.is_empty() {
+            self.merging.sweeping = std::mem::take(&mut self.merging.due);
+        }
+        let enough = self.store.stats().pending_changes + MERGED_PER_TICK as u64;
+        for _ in 0..SEEN_PER_TICK / MERGED_PER_TICK {
+            if self.merging.sweeping.is_empty() || self.store.stats().pending_changes >= enough {
+                break;
+            }
+            self.merging.merged_to = self.merge_after(self.merging.merged_to, MERGED_PER_TICK, None);
+            if self.merging.merged_to.is_none() {
+                self.merging.sweeping.clear();
+            }
+        }
+        if self.merging.compacted_to.is_some() {
+            self.compact();
+        }
+    }
+
+    /// Goes on with compaction, or begins it if whole units are short.
+    pub(super) fn compact(&mut self) {
+        if self.may_tidy() && self.store.stats().layers > 0 {
+            self.merging.compacted_to = self.store.compact_some(self.merging.compacted_to, SEEN_PER_TICK);
+        }
+    }
+
+    /// L14: a primary that has merged a place asks for no room where it writes over a merged block. So a copy that has not
+    /// come to the place yet merges it now.
+    pub(super) fn merge_before_write(&mut self, place: ChunkId) {
+        let tree = self.merging.agreed.trees.get(&place.vtree);
+        if tree.zip(self.store.place(place)).is_some_and(|(tree, found)| found.is_unmerged(&tree.layers)) {
+            let before = match place.index.0.checked_sub(1) {
+                Some(index) => ChunkId { index: ChunkIndex(index), ..place },
+                None => ChunkId { vtree: VtreeId(place.vtree.0.saturating_sub(1)), layer: LayerId(u32::MAX), ..place },
+            };
+            self.merge_after(Some(before), 1, Some(place.vtree));
+        }
+    }
+
+    /// Merges the next places of one tree, or of those of the sweep. Returns the last one; none at the end.
+    fn merge_after(&mut self, after: Option<ChunkId>, most: usize, only: Option<VtreeId>) -> Option<ChunkId> {
+        let Merging { agreed, sweeping, .. } = &self.merging;
+        let wanted = |id: &VtreeId| only.map_or_else(|| sweeping.contains(id), |only| only == *id);
+        let trees = |id| agreed.trees.get(&id).filter(|_| wanted(&id)).map(|tree| tree.layers.as_ref());
+        let stays = |pg: PgId, place| self.slots.get(&pg).is_some_and(|slot| !slot.core.may_merge(place));
+        // It fails only when the device is out of service, which is reported where it happens.
+        self.store.merge_some(trees, stays, after, most).ok().flatten()
+    }
+
+    fn may_tidy(&self) -> bool {
+        self.store.stats().waiting_changes == 0 && self.store.poison().is_none() && self.unsorted.is_none()
+    }
+
+    /// Steps 1 and 2.
+    fn report_trees(&mut self) {
+        if self.merging.draining.is_none() && std::mem::take(&mut self.merging.has_news) {
+            self.merging.draining = Some((self.heads.map().revision, self.pending.next_id()));
+        }
+        let Some((revision, last)) = self.merging.draining else { return };
+        if self.pending.ids().all(|request| request > last || self.gate.holds(request)) {
+            self.merging.draining = None;
+            self.counters.layers.send_modify(|layers| layers.trees_revision = revision.0);
+        }
+    }
+
+    /// Step 3.
+    fn agree_on_trees(&mut self) {
+        let (map, merging) = (self.heads.map(), &mut self.merging);
+        if merging.candidate.is_none() && !map.trees.is_same(&merging.agreed.trees) {
+            let newest = map.trees.values().map(|tree| tree.changed).max().unwrap_or_default();
+            merging.candidate = Some((Arc::clone(map), newest));
+        }
+        let pool = map.devices.get(&self.own.device).and_then(|device| device.pool);
+        let of_pool = map.devices.values().filter(|device| device.pool == pool).map(|device| device.id);
+        let primaries = self.slots.keys().filter_map(|pg| map.pgs.get(pg)?.primary);
+        let mut serving = of_pool.filter(|device| map.device_alive(*device)).chain(primaries);
+        let reported = |device: DeviceId| Revision(merging.reported.get(&device.0).copied().unwrap_or(0));
+        let passed = merging.candidate.take_if(|(_, newest)| serving.all(|device| reported(device) >= *newest));
+        if let Some((agreed, _)) = passed {
+            merging.due.extend(agreed.trees.changed_since(&merging.agreed.trees));
+            merging.agreed = agreed;
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! How far this device is with one round of a move: which groups are done, which places are under way, and how much the
+//! volume's clients may write meanwhile. Pure.
+//!
+//! **Invariant:** the steps of a place run one after the other, lowest layer first. The new tree notes zeros only over
+//! data, so zeros that came before the data which they hide would be lost.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use pflex_common::map::TreeInfo;
+use pflex_proto::{
+    data::{ExecutedWrite, IoHeader},
+    geometry::BLOCK_SIZE,
+    ids::{ChunkId, LayerId, PgId},
+    pb::MoveProgress,
+    tree::{Move, Tree},
+};
+
+use crate::replication::{RequestId, Time};
+
+/// From this round on clients write at most half as much as is copied, so that each round is shorter than the one before.
+const FIRST_SLOWED_ROUND: u32 = 3;
+/// Before a step that failed is tried again. It doubles with each failure.
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const MAX_DOUBLINGS: u32 = 6;
+/// So many failures of a step in a row are no passing change of a primary any more.
+const FAILURES_TOLD: u32 = 5;
+/// The trouble for which the leader calls a move off: other volumes of that pool need the room.
+pub(super) const NO_SPACE: &str = "the new pool has no room for it";
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Round {
+    pub(super) moving: Move,
+    /// What is copied of the old tree.
+    pub(super) part: Tree,
+    pub(super) pg_count: u32,
+    pub(super) done: BTreeSet<PgId>,
+    /// The groups whose places are being listed and copied.
+    pub(super) groups: BTreeSet<PgId>,
+    /// Where the listing goes on; none: it is over.
+    pub(super) next: Option<ChunkId>,
+    pub(super) jobs: BTreeMap<ChunkId, Job>,
+    copied_bytes: u64,
+    /// As of the last tick, so that the leader does not hear of every piece.
+    told_bytes: u64,
+    /// What clients may write before they wait.
+    credit_bytes: i64,
+}
+
+/// What is left to do about a place.
+#[derive(Debug, Default)]
+pub(super) struct Job {
+    pub(super) pg: PgId,
+    pub(super) steps: VecDeque<Step>,
+    /// The pieces of the first step that are under way.
+    pub(super) awaited: BTreeSet<RequestId>,
+    pub(super) not_before: Time,
+    has_failed: bool,
+    failures: u32,
+    trouble: String,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Step {
+    /// Copies what a layer has of the place.
+    Layer(LayerId),
+    /// Has the new tree remember an operation (L17). Operation ids travel with writes only, so a block of the volume's
+    /// last closed layer is written with what the volume sees there anyway.
+    Remember(ExecutedWrite, LayerId),
+}
+
+impl Round {
+    /// The round that a newer map names: the one `before` if it is still that.
+    pub(super) fn after(before: Option<Self>, tree: &TreeInfo, moving: &Move, pg_count: u32) -> Self {
+        let copied_bytes = match before.filter(|before| before.moving.to_tree == moving.to_tree) {
+            Some(same) if (same.moving.round, same.pg_count) == (moving.round, pg_count) => {
+                return Self { moving: moving.clone(), ..same };
+            }
+            Some(earlier) => earlier.copied_bytes,
+            None => 0,
+        };
+        Self {
+            moving: moving.clone(),
+            part: moving.copied_part(&tree.layers),
+            pg_count,
+            done: BTreeSet::new(),
+            groups: BTreeSet::new(),
+            next: None,
+            jobs: BTreeMap::new(),
+            copied_bytes,
+            told_bytes: copied_bytes,
+            credit_bytes: 0,
+        }
+    }
+
+    pub(super) fn add(&mut self, pg: PgId, place: ChunkId, step: Step) {
+        self.jobs.entry(place).or_insert_with(|| Job { pg, ..Job::default() }).steps.push_back(step);
+    }
+
+    pub(super) fn awaits(&self, place: ChunkId, request: RequestId) -> bool {
+        self.jobs.get(&place).is_some_and(|job| job.awaited.contains(&request))
+    }
+
+    /// A piece of so many bytes is durable in the new tree, or has failed; then its whole step is done again.
+    pub(super) fn answered(&mut self, place: ChunkId, request: RequestId, outcome: Result<u32, String>, now: Time) {
+        let Some(job) = self.jobs.get_mut(&place).filter(|job| job.awaited.contains(&request)) else { return };
+        job.awaited.remove(&request);
+        match outcome {
+            Ok(bytes) => {
+                self.copied_bytes += u64::from(bytes);
+                self.credit_bytes += i64::from(bytes / 2);
+            }
+            Err(why) => (job.has_failed, job.trouble) = (true, why),
+        }
+        if !job.awaited.is_empty() {
+            return;
+        }
+        if std::mem::take(&mut job.has_failed) {
+            job.not_before = now.plus(FIRST_PAUSE * (1 << job.failures.min(MAX_DOUBLINGS)));
+            job.failures = job.failures.saturating_add(1);
+        } else {
+            job.steps.pop_front();
+            job.failures = 0;
+        }
+    }
+
+    pub(super) fn give_up(&mut self, pg: PgId) {
+        if self.groups.remove(&pg) {
+            self.jobs.retain(|_, job| job.pg != pg);
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.told_bytes = self.copied_bytes;
+        // However slow the copying is, one write passes with each tick.
+        self.credit_bytes = self.credit_bytes.max(1);
+    }
+
+    pub(super) const fn slows_writes(&self) -> bool {
+        self.moving.round >= FIRST_SLOWED_ROUND && !self.moving.last
+    }
+
+    /// Takes credit for a client's write. A move that is in trouble slows nobody.
+    pub(super) fn admits_write(&mut self, io: &IoHeader) -> bool {
+        let is_copying = !self.jobs.is_empty() && self.jobs.values().all(|job| job.failures == 0);
+        if !self.slows_writes() || !is_copying || !self.moving.volumes.contains(&io.volume) {
+            return true;
+        }
+        let has_credit = self.credit_bytes > 0;
+        if has_credit {
+            self.credit_bytes -= i64::from(io.length.max(BLOCK_SIZE));
+        }
+        has_credit
+    }
+
+    pub(super) fn progress(&self) -> MoveProgress {
+        let stuck = self.jobs.values().find(|job| job.failures >= FAILURES_TOLD);
+        MoveProgress {
+            to_tree_id: self.moving.to_tree.0,
+            round: self.moving.round,
+            pg_count: self.pg_count,
+            done_pgs: self.done.iter().map(|pg| pg.index.0).collect(),
+            copied_bytes: self.told_bytes,
+            no_space: stuck.is_some_and(|job| job.trouble == NO_SPACE),
+            trouble: stuck.map(|job| job.trouble.clone()).unwrap_or_default(),
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The sending side of a move: lists places, reads their layers, and sends them to the primaries of the new tree.
+//!
+//! Blocks are read through the group's core like those of a client, so one that is unreadable here is repaired from another
+//! copy first (S13).
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use pflex_common::frames::Frame;
+use pflex_proto::{
+    data::{BLOCK_WORDS, CopyRequest, ExecutedWrite, Refusal, RefusalCode},
+    frame::FrameKind,
+    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK, pg_of},
+    ids::{ChunkId, LayerId, OperationId, PgId, VtreeId},
+    tree::{Counts, Tree, View},
+};
+
+use super::round::{NO_SPACE, Round, Step};
+use crate::{
+    payload::Payload,
+    replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
+    worker::{clients::is_zeros, worker::Worker},
+};
+
+/// Places of a move that are under way at once.
+const MAX_JOBS: usize = 64;
+/// No step begins while all moves together have so much under way. Applications share the disks and links, and a group
+/// takes 256 writes at once, of which a step may have 256 if data and zeros alternate.
+const MAX_BYTES: u32 = 4 << 20;
+const MAX_PIECES: usize = 64;
+/// Places that are listed in one turn of the loop.
+const LISTED_PER_TURN: usize = 2048;
+/// A piece without an answer for so long is sent again.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Neighbouring blocks of a layer on their way.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Piece {
+    /// In the old tree.
+    pub(super) place: ChunkId,
+    pub(super) deadline: Time,
+    step: Step,
+    extent: Extent,
+}
+
+impl Worker {
+    /// Goes on with the round of the move out of this tree.
+    pub(super) fn copy_more(&mut self, tree: VtreeId) {
+        let Some(mut round) = self.moves.outgoing.remove(&tree) else { return };
+        if round.groups.is_empty() {
+            self.begin_listing(tree, &mut round);
+        }
+        round.jobs.retain(|_, job| !job.steps.is_empty());
+        self.list_places(&mut round);
+        let zeros = self.begin_steps(&mut round);
+        if round.next.is_none() && round.jobs.is_empty() {
+            round.done.append(&mut round.groups);
+        }
+        self.moves.outgoing.insert(tree, round);
+        for request in zeros {
+            self.send_piece(request, None);
+        }
+    }
+
+    /// Begins with the groups that are served here and not done.
+    fn begin_listing(&self, tree: VtreeId, round: &mut Round) {
+        let leads = |slot: &crate::worker::slot::Slot| {
+            slot.core.is_serving() && slot.config.as_ref().is_some_and(|newest| newest.primary == Some(self.own.device))
+        };
+        let served = self.slots.iter().filter(|(pg, slot)| leads(slot) && !round.done.contains(pg));
+        round.groups = served.map(|(pg, _)| *pg).filter(|_| round.moving.round > 0).collect();
+        round.next = (!round.groups.is_empty()).then_some(ChunkId { vtree: tree, ..ChunkId::default() });
+        if round.moving.last && round.next.is_some() {
+            self.list_operations(tree, round);
+        }
+    }
+
+    /// L17: the writes of the volumes that were executed here and may be sent again.
+    fn list_operations(&self, tree: VtreeId, round: &mut Round) {
+        let map = self.heads.map();
+        let tables = round.groups.iter().filter_map(|pg| Some((*pg, self.slots.get(pg)?.core.operations())));
+        let tables: Vec<_> = tables.collect();
+        // A client's mark holds for all groups, and most of them have not heard the newest one.
+        let mut low_waters: HashMap<ClientKey, OperationId> = HashMap::new();
+        for (client, mark) in tables.iter().flat_map(|(_, table)| &table.low_waters) {
+            low_waters.entry(*client).and_modify(|known| *known = (*known).max(*mark)).or_insert(*mark);
+        }
+        let closed_layer = |volume| map.trees.get(&tree)?.layers.below(map.volumes.get(&volume)?.layers.head);
+        for (pg, entry) in tables.iter().flat_map(|(pg, table)| table.entries.iter().map(move |entry| (*pg, entry))) {
+            let ClientKey { sdc, volume } = entry.client;
+            let low_water = low_waters.get(&entry.client).copied().unwrap_or_default();
+            // The entry may name an earlier tree of the volume, if a move has left the place in the same group.
+            let place = ChunkId { vtree: tree, ..entry.chunk };
+            let is_here = pg_of(tree, place.index, round.pg_count) == pg.index;
+            if is_here
+                && entry.operation >= low_water
+                && round.moving.volumes.contains(&volume)
+                && let Some(layer) = closed_layer(volume)
+            {
+                let write = ExecutedWrite { sdc, volume, operation: entry.operation, low_water };
+                round.add(pg, place, Step::Remember(write, layer));
+            }
+        }
+    }
+
+    fn list_places(&mut self, round: &mut Round) {
+        let Some(first) = round.next.take() else { return };
+        for (listed, place) in self.store.places_of_tree(first).enumerate() {
+            if round.jobs.len() >= MAX_JOBS || listed >= LISTED_PER_TURN {
+                round.next = Some(place.id);
+                self.moves.has_work |= listed >= LISTED_PER_TURN;
+                return;
+            }
+            let copied = |layer| match round.part.counts(layer) {
+                Counts::As(living) => round.moving.copying.contains(&living).then_some(living),
+                Counts::OfNobody | Counts::Newer => None,
+            };
+            if round.groups.contains(&place.pg) {
+                for layer in place.layers().filter_map(copied).collect::<BTreeSet<LayerId>>() {
+                    round.add(place.pg, place.id, Step::Layer(layer));
+                }
+            }
+        }
+    }
+
+    /// Begins the next step of the places that are ready for one. Returns the pieces of zeros, which need no read.
+    fn begin_steps(&mut self, round: &mut Round) -> Vec<RequestId> {
+        let (now, mut zeros) = (self.time(), Vec::new());
+        let mut bytes: u32 = self.moves.pieces.values().map(|piece| piece.extent.length).sum();
+        for (place, job) in round.jobs.iter_mut().filter(|(_, job)| job.awaited.is_empty() && job.not_before <= now) {
+            if bytes >= MAX_BYTES || self.moves.pieces.len() >= MAX_PIECES {
+                break;
+            }
+            let epoch = self.slots.get(&job.pg).and_then(|slot| slot.core.epoch());
+            let (Some(step), Some(epoch)) = (job.steps.front().copied(), epoch) else { continue };
+            for (extent, view) in self.pieces_of(&round.part, *place, step) {
+                let request = self.pending.next_id();
+                job.awaited.insert(request);
+                bytes += extent.length;
+                self.moves.pieces.insert(request, Piece { place: *place, deadline: now.plus(PATIENCE), step, extent });
+                let Some(view) = view else {
+                    zeros.push(request);
+                    continue;
+                };
+                let read = ClientRead { request, epoch, chunk: *place, head: Head::of(step.layer(), view), extent };
+                self.events.push_back((job.pg, Event::Read(read)));
+            }
+            if job.awaited.is_empty() {
+                // All that the layer had here is hidden, or was trimmed.
+                job.steps.pop_front();
+                self.moves.has_work = true;
+            }
+        }
+        zeros
+    }
+
+    /// What a step sends, each piece with the view that it is read through; none for zeros.
+    fn pieces_of(&self, part: &Tree, place: ChunkId, step: Step) -> Vec<(Extent, Option<Arc<View>>)> {
+        match step {
+            Step::Remember(_, layer) => {
+                vec![(Extent { offset: 0, length: BLOCK_SIZE }, Some(Arc::new(part.view(layer))))]
+            }
+            Step::Layer(layer) => {
+                let Some(sums) = self.store.sums(place, part).into_iter().find(|sums| sums.layer == layer) else {
+                    return Vec::new();
+                };
+                let view = Arc::new(part.alone(layer));
+                let data = runs(&sums.written).into_iter().map(|extent| (extent, Some(Arc::clone(&view))));
+                data.chain(runs(&sums.zeroed).into_iter().map(|extent| (extent, None))).collect()
+            }
+        }
+    }
+
+    /// The core has answered the read of a piece.
+    pub(in crate::worker) fn on_piece_read(&mut self, request: RequestId, outcome: Outcome<Payload>) {
+        let Some(Piece { place, step, .. }) = self.moves.pieces.get(&request).copied() else { return };
+        match outcome {
+            Outcome::Read { data } if matches!(step, Step::Remember(..)) && is_zeros(&data) => {
+                self.send_piece(request, None)
+            }
+            Outcome::Read { data } => self.send_piece(request, Some(data)),
+            Outcome::Refused(refusal) => self.on_copied(request, Err(format!("reading chunk {place}: {refusal}"))),
+            Outcome::Written { .. } | Outcome::Flushed { .. } => {}
+        }
+    }
+
+    fn send_piece(&mut self, request: RequestId, data: Option<Payload>) {
+        let Some(Piece { place, step, extent, .. }) = self.moves.pieces.get(&request).copied() else { return };
+        let Some(moving) = self.moves.outgoing.get(&place.vtree).map(|round| &round.moving) else { return };
+        let chunk = ChunkId { vtree: moving.to_tree, layer: step.layer(), index: place.index };
+        let pg_count = self.map.pools.get(&moving.to_pool).map_or(1, |pool| pool.pg_count);
+        let pg = PgId { pool: moving.to_pool, index: pg_of(chunk.vtree, chunk.index, pg_count) };
+        let route = self.map.pgs.get(&pg).and_then(|config| Some((config.epoch, self.links.target(config.primary?)?)));
+        let Some((epoch, link)) = route else {
+            return self.on_copied(request, Err(format!("no primary of placement group {pg} is reached")));
+        };
+        let executed = match step {
+            Step::Layer(_) => None,
+            Step::Remember(write, _) => Some(write),
+        };
+        let (checksums, payload) = data.map_or((Vec::new(), Bytes::new()), |data| (data.checksums.to_vec(), data.data));
+        let copy = CopyRequest { pg, epoch, chunk, offset: extent.offset, length: extent.length, checksums, executed };
+        self.connections.push(link, FrameKind::Copy, request.0, &copy, payload);
+    }
+
+    /// The answer of a primary of the new tree.
+    pub(in crate::worker) fn on_target_frame(&mut self, frame: &Frame) {
+        let why =
+            |refusal: Refusal| if refusal.code == RefusalCode::NoSpace { NO_SPACE.to_owned() } else { refusal.why };
+        let outcome = if frame.header.kind == FrameKind::WriteReply {
+            Ok(())
+        } else {
+            Err(frame.message::<Refusal>().map_or_else(|error| error.to_string(), why))
+        };
+        self.on_copied(RequestId(frame.header.request_id), outcome);
+    }
+
+    /// A piece is durable in the new tree, or has failed.
+    pub(in crate::worker) fn on_copied(&mut self, request: RequestId, outcome: Result<(), String>) {
+        let Some(Piece { place, extent, .. }) = self.moves.pieces.remove(&request) else { return };
+        let now = self.time();
+        if let Some(round) = self.moves.outgoing.get_mut(&place.vtree) {
+            round.answered(place, request, outcome.map(|()| extent.length), now);
+        }
+        self.moves.has_work = true;
+    }
+}
+
+impl Step {
+    /// The layer that it writes.
+    const fn layer(self) -> LayerId {
+        let (Self::Layer(layer) | Self::Remember(_, layer)) = self;
+        layer
+    }
+}
+
+/// The blocks of a bitmap, neighbours together.
+fn runs(blocks: &[u64; BLOCK_WORDS]) -> Vec<Extent> {
+    let mut runs: Vec<Extent> = Vec::new();
+    for block in (0..BLOCKS_PER_CHUNK).filter(|block| blocks[*block as usize / 64] >> (block % 64) & 1 == 1) {
+        let offset = block * BLOCK_SIZE;
+        match runs.last_mut() {
+            Some(last) if last.offset + last.length == offset => last.length += BLOCK_SIZE,
+            Some(_) | None => runs.push(Extent { offset, length: BLOCK_SIZE }),
+        }
+    }
+    runs
+}

@@ -1,0 +1,115 @@
+//! The receiving side of a move: blocks from a primary of the old tree are ordered and replicated like a client's write.
+//!
+//! They need no token. They come from a server, and are taken only for a layer that a move is copying by the map in force,
+//! in a tree that no volume reads yet.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pflex_common::{clock::MonotonicTime, frames::Frame};
+use pflex_proto::{
+    data::{CopyRequest, ExecutedWrite, RefusalCode},
+    frame::FrameKind,
+    geometry::pg_of,
+    ids::{ChunkId, LayerId, OperationId, PgId, VolumeId},
+};
+
+use crate::{
+    admission::ConnectionId,
+    payload::Payload,
+    replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
+    store::BlockRange,
+    worker::{
+        effects::copied_if_small,
+        pending::{Asks, Pending},
+        spans::RequestSpan,
+        worker::Worker,
+    },
+};
+
+impl Worker {
+    pub(in crate::worker) fn on_source_frame(&mut self, id: ConnectionId, frame: &Frame) {
+        match frame.message::<CopyRequest>() {
+            Ok(copy) if frame.header.kind == FrameKind::Copy => {
+                self.on_copy(id, frame.header.request_id, &copy, &frame.payload)
+            }
+            Ok(_) | Err(_) => {
+                tracing::warn!(kind = ?frame.header.kind, "a frame has no place on the link of a move; closing");
+                self.close(id);
+            }
+        }
+    }
+
+    pub(in crate::worker) fn on_copy(
+        &mut self,
+        connection: ConnectionId,
+        frame_request: u64,
+        copy: &CopyRequest,
+        payload: &Bytes,
+    ) {
+        let (head, kind) = match self.head_of_copy(copy).and_then(|head| Ok((head, content(copy, payload)?))) {
+            Ok(checked) => checked,
+            Err((code, why)) => return self.refuse(connection, frame_request, code, why.to_owned(), None),
+        };
+        // No volume has the number of the new tree.
+        let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
+        let extent = Extent { offset: copy.offset, length: copy.length };
+        let request = self.pending.add(Pending {
+            connection,
+            frame_request,
+            sdc,
+            volume,
+            pg: copy.pg,
+            extent,
+            asks: Asks::Write,
+            since: MonotonicTime::now(),
+            creates: None,
+            called_back: false,
+            authority: None,
+            span: RequestSpan::default(),
+        });
+        let of_move = ExecutedWrite { sdc, volume, operation: OperationId(0), low_water: OperationId(0) };
+        let ExecutedWrite { sdc, volume, operation, low_water } = copy.executed.unwrap_or(of_move);
+        let write = ClientWrite {
+            request,
+            epoch: copy.epoch,
+            client: ClientKey { sdc, volume },
+            operation,
+            low_water,
+            chunk: ChunkId { layer: LayerId(0), ..copy.chunk },
+            head,
+            extent,
+            kind,
+            merge: false,
+            creates_chunk: false,
+            spare: false,
+            fua: true,
+            trace: None,
+        };
+        self.submit_write(copy.pg, write);
+    }
+
+    fn head_of_copy(&self, CopyRequest { chunk, pg, .. }: &CopyRequest) -> Result<Head, (RefusalCode, &'static str)> {
+        let moving = self.moves.incoming.get(&chunk.vtree).filter(|moving| moving.copying.contains(&chunk.layer));
+        let Some((moving, tree)) = moving.zip(self.trees.get(&chunk.vtree)) else {
+            return Err((RefusalCode::NotReady, "a server of the new pool knows of no such round of the move"));
+        };
+        let pool = self.map.pools.get(&moving.to_pool);
+        if pool.map(|pool| PgId { pool: pool.id, index: pg_of(chunk.vtree, chunk.index, pool.pg_count) }) != Some(*pg) {
+            return Err((RefusalCode::WrongEpoch, "the placement groups of the new pool have doubled"));
+        }
+        Ok(Head::of(chunk.layer, Arc::new(tree.view(chunk.layer))))
+    }
+}
+
+fn content(copy: &CopyRequest, payload: &Bytes) -> Result<WriteKind<Payload>, (RefusalCode, &'static str)> {
+    if BlockRange::from_bytes(copy.offset, copy.length).is_none() {
+        return Err((RefusalCode::BadRange, "a move copies whole blocks of one chunk"));
+    }
+    if copy.checksums.is_empty() && payload.is_empty() {
+        return Ok(WriteKind::Zeroes);
+    }
+    let data = (payload.len() == copy.length as usize).then(|| Payload::computed(copied_if_small(payload)));
+    let sound = data.filter(|data| *data.checksums == *copy.checksums);
+    sound.map(WriteKind::Data).ok_or((RefusalCode::BadChecksum, "the data was damaged on the way"))
+}

@@ -1,0 +1,428 @@
+//! A model of the MDM leader, which does one command at a time. The real one has a simulator of its own, with a model of the
+//! servers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use pflex_common::map::ClusterMap;
+use pflex_proto::{
+    ids::{ByteOffset, LayerId, PoolId, Revision, VolumeId, VtreeId},
+    pb::{self, CutOrder, CutStep, LayersReport, layers_report::Report},
+    tree::{Move, Tree},
+};
+use rand::{RngExt, seq::IteratorRandom};
+use tokio::sync::mpsc;
+
+use super::{
+    Bug, Checked, World,
+    clients::{CELLS, SIZE, offset_of},
+    nodes::{NODES, Nodes},
+};
+use crate::worker::testing::CLUSTER;
+
+const POOL: PoolId = PoolId(1);
+const MAX_VOLUMES: usize = 6;
+const MAX_WRITABLE: usize = 3;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Volume {
+    pub(super) tree: VtreeId,
+    pub(super) head: LayerId,
+    pub(super) size: u64,
+    /// The volume that it is a frozen snapshot of.
+    pub(super) of: Option<VolumeId>,
+}
+
+/// Its epoch, and its nodes with the primary first.
+pub(super) type Group = (u64, [usize; 2]);
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Purpose {
+    Snapshots,
+    Restore(VolumeId),
+    Shrink { size: u64, must_be_empty: bool },
+    Round { last: bool },
+}
+
+#[derive(Debug)]
+struct Cut {
+    purpose: Purpose,
+    /// The revision at which the attempt began; it also names it.
+    since: u64,
+    /// What it closes of each volume.
+    from: BTreeMap<VolumeId, LayerId>,
+    void: bool,
+    failed: bool,
+    leads: BTreeSet<usize>,
+    step: CutStep,
+    answers: BTreeSet<(CutStep, usize)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Leader {
+    pub(super) map: Arc<ClusterMap>,
+    pub(super) writeback: bool,
+    pub(super) groups: Vec<Group>,
+    pub(super) volumes: BTreeMap<VolumeId, Volume>,
+    pub(super) trees: BTreeMap<VtreeId, Tree>,
+    pub(super) inbox: (mpsc::Sender<LayersReport>, mpsc::Receiver<LayersReport>),
+    pub(super) finished: Vec<&'static str>,
+    last_id: u64,
+    cut: Option<Cut>,
+    moving: Option<(VtreeId, Move)>,
+}
+
+impl Purpose {
+    fn holds_from(self) -> Option<u64> {
+        match self {
+            Self::Snapshots | Self::Round { last: false } => None,
+            Self::Restore(_) | Self::Round { last: true } => Some(0),
+            Self::Shrink { size, .. } => Some(size),
+        }
+    }
+}
+
+impl Leader {
+    /// With two volumes that have no layers.
+    pub(super) fn new(writeback: bool) -> Self {
+        let volume = |id| (VolumeId(id), Volume { tree: VtreeId(id), head: LayerId(0), size: SIZE, of: None });
+        Self {
+            map: Arc::default(),
+            writeback,
+            groups: (0..4).map(|index| (1, [index % NODES, (index + 1) % NODES])).collect(),
+            volumes: [1, 2].map(volume).into(),
+            trees: BTreeMap::new(),
+            inbox: mpsc::channel(1024),
+            finished: Vec::new(),
+            last_id: 2,
+            cut: None,
+            moving: None,
+        }
+    }
+
+    pub(super) const fn is_idle(&self) -> bool {
+        self.cut.is_none() && self.moving.is_none()
+    }
+
+    fn add(&mut self, volume: Volume) -> VolumeId {
+        self.last_id += 1;
+        self.volumes.insert(VolumeId(self.last_id), volume);
+        VolumeId(self.last_id)
+    }
+
+    fn grow(&mut self, on: Volume) -> LayerId {
+        self.trees.entry(on.tree).or_default().grow(on.head).unwrap()
+    }
+
+    fn begin_attempt(&mut self, purpose: Purpose, volumes: Vec<VolumeId>) {
+        let mut from = BTreeMap::new();
+        for id in volumes {
+            let volume = self.volumes[&id];
+            let head = self.grow(volume);
+            from.insert(id, volume.head);
+            self.volumes.insert(id, Volume { head, ..volume });
+        }
+        let (since, leads) = (self.map.revision.0 + 1, self.groups.iter().map(|(_, nodes)| nodes[0]).collect());
+        let (step, answers) = (CutStep::Prepare, BTreeSet::new());
+        self.cut = Some(Cut { purpose, since, from, void: false, failed: false, leads, step, answers });
+    }
+
+    /// Lets go of the layers that nobody has.
+    fn settle(&mut self) {
+        self.trees.retain(|id, tree| {
+            let mut had = BTreeSet::new();
+            for (volume, row) in self.volumes.iter().filter(|(_, row)| row.tree == *id) {
+                had.insert(row.head);
+                had.extend(self.cut.iter().filter_map(|cut| cut.from.get(volume)));
+            }
+            had.extend(self.moving.iter().filter(|(from, _)| from == id).flat_map(|(_, moving)| &moving.closed));
+            tree.settle(&had);
+            !had.is_empty()
+        });
+    }
+
+    /// Makes the next map.
+    pub(super) fn publish(&mut self, nodes: &Nodes, bug: Option<Bug>) {
+        self.settle();
+        let revision = self.map.revision.0 + 1;
+        let members = || (0..NODES).map(|node| pb::Member::from(nodes.member(node)));
+        let device = |pb::Member { device_id: id, sds_id, incarnation }| pb::Device {
+            id,
+            sds_id,
+            incarnation,
+            uuid: vec![1; 16],
+            alive: true,
+            pool_id: POOL.0,
+            ..Default::default()
+        };
+        let group = |(index, (epoch, copies)): (u32, &Group)| pb::Pg {
+            id: Some(pb::PgId { pool_id: POOL.0, index }),
+            epoch: *epoch,
+            primary_device_id: nodes.member(copies[0]).device.0,
+            in_sync: copies.map(|node| nodes.member(node).into()).into(),
+            replica_device_ids: copies.map(|node| nodes.member(node).device.0).into(),
+            volatility: 1,
+            ..Default::default()
+        };
+        let tree = |(id, tree): (&VtreeId, &Tree)| pb::Tree {
+            moving: self.moving.as_ref().filter(|(from, _)| from == id).map(|(_, moving)| moving.into()),
+            ..tree.to_message(*id, POOL, Revision(revision))
+        };
+        let write_policy = if self.writeback { pb::WritePolicy::Writeback } else { pb::WritePolicy::Sync }.into();
+        let pg_count = self.groups.len() as u32;
+        let full = pb::ClusterMap {
+            cluster_id: CLUSTER.as_bytes().to_vec(),
+            revision,
+            cluster_generation: 1,
+            pools: vec![pb::Pool {
+                id: POOL.0,
+                copies: 2,
+                pg_count,
+                first_pg_count: 4,
+                write_policy,
+                ..Default::default()
+            }],
+            sds: members().map(|member| pb::Sds { id: member.sds_id, alive: true, ..Default::default() }).collect(),
+            devices: members().map(device).collect(),
+            pgs: (0..).zip(&self.groups).map(group).collect(),
+            volumes: self.volumes.iter().map(|(id, volume)| self.message(*id, volume, bug)).collect(),
+            trees: self.trees.iter().map(tree).collect(),
+            last_volume_id: Some(self.last_id),
+            ..Default::default()
+        };
+        self.map = Arc::new(ClusterMap::from_full(full).unwrap());
+    }
+
+    fn message(&self, id: VolumeId, volume: &Volume, bug: Option<Bug>) -> pb::Volume {
+        let cut = self.cut.as_ref().filter(|cut| cut.from.contains_key(&id)).map(|cut| pb::OpenCut {
+            id: cut.since,
+            attempt: 1,
+            from_layer_id: cut.from[&id].0,
+            void: cut.void && bug != Some(Bug::HeadFalls),
+            hold_from_byte: cut.purpose.holds_from().filter(|_| bug != Some(Bug::NoHold)),
+            must_be_empty: matches!(cut.purpose, Purpose::Shrink { must_be_empty: true, .. }),
+        });
+        pb::Volume {
+            id: id.0,
+            pool_id: POOL.0,
+            size_bytes: volume.size,
+            vtree_id: volume.tree.0,
+            epoch: 1,
+            head_layer_id: Some(volume.head.0),
+            frozen: volume.of.is_some(),
+            mappings: vec![pb::Mapping { sdc_id: 1, access: pb::Access::ReadWrite.into(), ..Default::default() }],
+            cut,
+            ..Default::default()
+        }
+    }
+}
+
+impl World {
+    pub(super) fn begin_command(&mut self) {
+        if !self.leader.is_idle() {
+            return;
+        }
+        let (leader, random) = (&mut self.leader, &mut self.random);
+        let (id, volume) = leader.volumes.iter().map(|(id, volume)| (*id, *volume)).choose(random).unwrap();
+        let writable: Vec<VolumeId> =
+            leader.volumes.iter().filter(|(_, row)| row.of.is_none()).map(|(id, _)| *id).collect();
+        let relative =
+            writable.iter().copied().filter(|other| leader.volumes[other].tree == volume.tree).choose(random);
+        let has_room = leader.volumes.len() < MAX_VOLUMES;
+        self.clients.begin_command();
+        match (volume.of, random.random_range(0..10), relative) {
+            (None, 0..5, _) if has_room => leader.begin_attempt(Purpose::Snapshots, writable),
+            (None, 5..=8, _) if volume.size < SIZE => _ = leader.volumes.insert(id, Volume { size: SIZE, ..volume }),
+            (None, 5, _) => {
+                let size = offset_of(random.random_range(1..CELLS));
+                leader.begin_attempt(Purpose::Shrink { size, must_be_empty: random.random() }, vec![id]);
+            }
+            (None, 6, _) => {
+                let snapshots = leader.volumes.iter().filter(|(_, row)| row.of == Some(id));
+                let (snapshots, closed): (Vec<VolumeId>, _) = snapshots.map(|(id, row)| (*id, row.head)).unzip();
+                leader.last_id += 1;
+                let (to_tree, volumes) = (VtreeId(leader.last_id), [vec![id], snapshots].concat());
+                let moving =
+                    Move { to_tree, to_pool: POOL, volumes, round: 0, closed, copying: BTreeSet::new(), last: false };
+                leader.moving = Some((volume.tree, moving));
+                leader.begin_attempt(Purpose::Round { last: false }, vec![id]);
+            }
+            (Some(_), 0..2, _) if writable.len() < MAX_WRITABLE => {
+                let head = leader.grow(volume);
+                self.clients.add(leader.add(Volume { head, of: None, ..volume }), self.clients.content(id));
+                leader.finished.push("clone");
+            }
+            (Some(_), 2, Some(relative)) => leader.begin_attempt(Purpose::Restore(id), vec![relative]),
+            (Some(_), 3.., _) | (None, 9, _) if writable != [id] => {
+                leader.volumes.remove(&id);
+                self.clients.remove(id);
+                leader.finished.push("delete");
+            }
+            _ => return,
+        }
+        self.publish();
+    }
+
+    pub(super) fn lead(&mut self) -> Checked {
+        let Some(cut) = &mut self.leader.cut else {
+            self.lead_move();
+            return Ok(());
+        };
+        while let Ok(LayersReport { report: Some(Report::Cut(answer)) }) = self.leader.inbox.1.try_recv() {
+            if answer.cut_id != cut.since {
+                continue;
+            }
+            if answer.data_at_byte.is_some() {
+                self.leader.cut = None;
+                self.leader.finished.push("refused shrink");
+                self.publish();
+                return Ok(());
+            }
+            cut.failed |=
+                answer.step() == CutStep::Open && !answer.unbroken && self.bug != Some(Bug::ExpiredGateCounts);
+            cut.answers.insert((answer.step(), answer.device.unwrap().device_id as usize - 1));
+        }
+        if cut.void || cut.failed {
+            if self.random.random_ratio(1, 60) {
+                let (purpose, volumes) = (cut.purpose, cut.from.keys().copied().collect());
+                self.leader.begin_attempt(purpose, volumes);
+                self.publish();
+            }
+            return Ok(());
+        }
+        let prepared: BTreeSet<usize> =
+            (0..NODES).filter(|node| self.nodes.all[*node].worker.counters.in_force.borrow().0 >= cut.since).collect();
+        let all_said = |step| cut.leads.iter().all(|node| cut.answers.contains(&(step, *node)));
+        cut.step = match cut.step {
+            CutStep::Prepare if prepared.len() + usize::from(self.bug == Some(Bug::NoPrepare)) >= NODES => {
+                CutStep::Close
+            }
+            CutStep::Close if all_said(CutStep::Close) => CutStep::Open,
+            CutStep::Open
+                if all_said(CutStep::Open) && (all_said(CutStep::Settle) || self.bug == Some(Bug::NoSettle)) =>
+            {
+                return self.end_cut();
+            }
+            _ => return Ok(()),
+        };
+        cut.leads.retain(|node| prepared.contains(node));
+        let order = CutOrder { cut_id: cut.since, attempt: 1, step: cut.step.into(), ..Default::default() };
+        cut.leads.iter().for_each(|node| self.nodes.all[*node].orders.push(order.clone()));
+        Ok(())
+    }
+
+    fn end_cut(&mut self) -> Checked {
+        let Cut { purpose, from, .. } = self.leader.cut.take().unwrap();
+        let mut closed = BTreeMap::new();
+        for (id, layer) in &from {
+            closed.insert(*id, self.stored(Volume { head: *layer, ..self.leader.volumes[id] })?);
+        }
+        if !matches!(purpose, Purpose::Shrink { .. }) {
+            self.clients.check_cut(&closed)?;
+        }
+        let leader = &mut self.leader;
+        for (id, content) in closed {
+            let volume = leader.volumes[&id];
+            if matches!(purpose, Purpose::Snapshots | Purpose::Restore(_)) {
+                self.clients.add(leader.add(Volume { head: from[&id], of: Some(id), ..volume }), content);
+            }
+            match purpose {
+                Purpose::Snapshots => leader.finished.push("snapshot"),
+                Purpose::Restore(snapshot) => {
+                    let (size, head) = (leader.volumes[&snapshot].size, leader.grow(leader.volumes[&snapshot]));
+                    leader.volumes.insert(id, Volume { head, size, ..volume });
+                    self.clients.replace(id, 0, content, self.clients.content(snapshot))?;
+                    leader.finished.push("restore");
+                }
+                Purpose::Shrink { size, must_be_empty } => {
+                    if must_be_empty
+                        && self.bug.is_none()
+                        && (0..CELLS).any(|cell| offset_of(cell) >= size && content[cell] != 0)
+                    {
+                        return Err(format!("volume {id} shrinks to {size} over data: {content:?}"));
+                    }
+                    leader.trees.get_mut(&volume.tree).unwrap().shrink(volume.head, ByteOffset(size)).unwrap();
+                    leader.volumes.insert(id, Volume { size, ..volume });
+                    self.clients.replace(id, size, content, [0; CELLS])?;
+                    leader.finished.push("shrink");
+                }
+                Purpose::Round { last } => {
+                    let (tree, moving) = leader.moving.as_mut().unwrap();
+                    moving.next_round(&leader.trees[tree], [from[&id]].into(), last);
+                }
+            }
+        }
+        self.publish();
+        Ok(())
+    }
+
+    fn lead_move(&mut self) {
+        let leader = &mut self.leader;
+        let Some((tree, moving)) = &mut leader.moving else { return };
+        let present = (moving.to_tree.0, moving.round, leader.groups.len() as u32);
+        let reports = self.nodes.all.iter().flat_map(|node| node.worker.counters.layers.borrow().moves.clone());
+        let reports = reports.filter(|report| (report.to_tree_id, report.round, report.pg_count) == present);
+        let done: BTreeSet<u32> = reports.flat_map(|report| report.done_pgs).collect();
+        let is_copied =
+            done.len() == leader.groups.len() || (self.bug == Some(Bug::RoundEndsEarly) && !done.is_empty());
+        match (is_copied, moving.last, self.random.random_range(0..2_000)) {
+            (_, _, 0) => leader.moving = None,
+            (false, true, 1..8) => moving.last = false,
+            (false, ..) => return,
+            (true, false, draw) => {
+                let volume = moving.volumes[0];
+                leader.begin_attempt(Purpose::Round { last: draw % 3 != 0 }, vec![volume]);
+            }
+            (true, true, _) => {
+                leader.trees.insert(moving.to_tree, leader.trees[tree].clone());
+                moving.volumes.iter().for_each(|id| leader.volumes.get_mut(id).unwrap().tree = moving.to_tree);
+                leader.moving = None;
+                leader.finished.push("move");
+            }
+        }
+        self.publish();
+    }
+
+    pub(super) fn move_lead(&mut self, group: usize) {
+        let (epoch, nodes) = &mut self.leader.groups[group];
+        *epoch += 1;
+        nodes.reverse();
+        self.primaries_changed();
+    }
+
+    pub(super) fn double_groups(&mut self) {
+        if self.leader.groups.len() == 4 && self.step > super::STEPS / 2 {
+            self.leader.groups.iter_mut().for_each(|(epoch, _)| *epoch += 1);
+            self.leader.groups.extend_from_within(..);
+            self.primaries_changed();
+        }
+    }
+
+    pub(super) fn after_restart(&mut self, node: usize) {
+        for (epoch, nodes) in &mut self.leader.groups {
+            *epoch += 1;
+            nodes.sort_by_key(|copy| *copy == node);
+        }
+        self.primaries_changed();
+    }
+
+    pub(super) fn grow_all(&mut self) {
+        self.leader.volumes.values_mut().for_each(|volume| volume.size = SIZE);
+        self.publish();
+    }
+
+    fn primaries_changed(&mut self) {
+        if let Some(cut) = &mut self.leader.cut {
+            cut.void = self.bug != Some(Bug::NeverVoid);
+            // With that bug, those who lead now would never be heard of, and those who do not would be waited for in vain.
+            cut.answers.extend(cut.leads.iter().map(|node| (CutStep::Settle, *node)));
+        }
+        self.publish();
+    }
+
+    fn publish(&mut self) {
+        self.leader.publish(&self.nodes, self.bug);
+    }
+}

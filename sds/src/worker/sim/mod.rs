@@ -1,0 +1,203 @@
+//! Three real data threads without their loops, sockets and clocks, under a model of the leader ([`leader`]) and of clients
+//! that check what they see ([`clients`]). Gates, heads, cores, stores, merging and moves are the product's.
+//!
+//! A seed draws writes, trims and reads; snapshots of several volumes, clones, deletions, restores, shrinking, growth and
+//! moves; and meanwhile late maps, late and repeated orders, lost answers, leads that move, groups that double and power cuts.
+//! `LAYERS_SEED` runs one seed, `LAYERS_SEEDS` so many. The order of hash tables differs between runs, so a seed repeats a
+//! failure often, not always.
+
+mod clients;
+mod leader;
+mod nodes;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pflex_proto::frame::FrameKind;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use self::{
+    clients::Clients,
+    leader::Leader,
+    nodes::{NODES, Nodes},
+};
+use crate::{
+    admission::ConnectionId,
+    payload::Payload,
+    replication::{Message, Time},
+};
+
+const STEPS: u64 = 5_000;
+/// Steps without faults after which everything must have come to an end.
+const CALM_STEPS: u64 = 20_000;
+
+/// Takes the place of a worker's clock and of its links to other copies.
+#[derive(Default)]
+pub(super) struct Tap {
+    pub(super) now: Time,
+    pub(super) messages: Vec<Message<Payload>>,
+    /// See [`Bug::NoCallBack`].
+    pub(super) calls_nothing_back: bool,
+}
+
+/// A frame that a worker would have sent.
+#[derive(Clone, Debug)]
+pub(super) struct SentFrame {
+    pub(super) connection: ConnectionId,
+    pub(super) kind: FrameKind,
+    pub(super) request_id: u64,
+    pub(super) body: Vec<u8>,
+    pub(super) payload: Bytes,
+}
+
+/// A rule that is taken away.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Bug {
+    /// L1: each gate opens as soon as it has closed.
+    NoGate,
+    /// L2: a device whose map is behind counts as closed.
+    NoPrepare,
+    /// L3: a gate that opened by itself counts.
+    ExpiredGateCounts,
+    /// L4: an attempt outlives a change of a primary.
+    NeverVoid,
+    /// L5: the map does not tell that an attempt is void, so a new primary writes the old layer.
+    HeadFalls,
+    /// L6: writes that wait in a core keep their layer.
+    NoCallBack,
+    /// L7: nobody waits for the other copies.
+    NoSettle,
+    /// L15: IO goes on during a restore or a shrink.
+    NoHold,
+    /// L16: a move goes on when one device has copied its part.
+    RoundEndsEarly,
+    /// L17: a move leaves operation ids behind.
+    OperationsStay,
+}
+
+/// What a client, or a look at the stores, has found wrong.
+type Checked = Result<(), String>;
+
+struct World {
+    random: ChaCha8Rng,
+    bug: Option<Bug>,
+    step: u64,
+    nodes: Nodes,
+    leader: Leader,
+    clients: Clients,
+    /// The node that gets little done at present.
+    slow: Option<usize>,
+}
+
+impl World {
+    async fn live(&mut self) -> Checked {
+        self.leader.publish(&self.nodes, self.bug);
+        while self.step < STEPS {
+            self.disturb();
+            self.advance().await?;
+        }
+        self.slow = None;
+        self.calm_down(|world| world.leader.is_idle()).await?;
+        self.grow_all();
+        self.calm_down(|world| world.clients.is_idle()).await?;
+        self.read_everything();
+        self.calm_down(|world| world.clients.is_idle()).await?;
+        self.calm_down(Self::is_merged_and_counted).await?;
+        self.check_stores()
+    }
+
+    fn disturb(&mut self) {
+        match self.random.random_range(0..2_000) {
+            0..900 => self.begin_io(),
+            900..980 => self.begin_command(),
+            980..1_010 => self.slow = Some(self.random.random_range(0..2 * NODES)).filter(|node| *node < NODES),
+            1_010..1_020 => {
+                let group = self.random.random_range(0..self.leader.groups.len());
+                self.move_lead(group);
+            }
+            1_020..1_030 => self.nodes.pass(Duration::from_millis(41)),
+            1_030 if !self.leader.writeback => self.cut_power(),
+            1_031 => self.double_groups(),
+            _ => {}
+        }
+    }
+
+    /// One node does some of what it can, and the leader and the clients act on that.
+    async fn advance(&mut self) -> Checked {
+        self.step += 1;
+        self.nodes.pass(Duration::from_micros(200));
+        let node = self.random.random_range(0..NODES);
+        if self.slow != Some(node) || self.random.random_ratio(1, 12) {
+            self.run_node(node).await;
+        }
+        self.send_io();
+        self.route_frames()?;
+        self.lead()
+    }
+
+    async fn calm_down(&mut self, is_done: impl Fn(&Self) -> bool) -> Checked {
+        for _ in 0..CALM_STEPS {
+            if is_done(self) {
+                return Ok(());
+            }
+            self.nodes.pass(Duration::from_micros(500));
+            self.advance().await?;
+        }
+        // No finding of a checker: a planted bug must be found by what it does to data.
+        assert!(self.bug.is_some(), "it does not come to rest: {:?} {:?}", self.leader, self.clients);
+        Ok(())
+    }
+}
+
+/// Returns what the leader has brought to an end.
+fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
+    println!("LAYERS_SEED={seed}");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, async {
+        let (nodes, leader) = (Nodes::new(bug), Leader::new(seed % 3 == 2));
+        let random = ChaCha8Rng::seed_from_u64(seed);
+        let mut world = World { random, bug, step: 0, nodes, leader, clients: Clients::default(), slow: None };
+        let lived = world.live().await.map_err(|why| format!("LAYERS_SEED={seed}, step {}: {why}", world.step));
+        lived.map(|()| world.leader.finished)
+    })
+}
+
+#[test]
+fn volumes_agree_with_their_model_whatever_they_live_through() {
+    let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
+    if let Some(seed) = number("LAYERS_SEED") {
+        run(seed, None).unwrap();
+        return;
+    }
+    let finished: Vec<_> =
+        (0..number("LAYERS_SEEDS").unwrap_or(12)).flat_map(|seed| run(seed, None).unwrap()).collect();
+    for what in ["snapshot", "clone", "delete", "restore", "shrink", "refused shrink", "move"] {
+        let count = finished.iter().filter(|one| **one == what).count();
+        println!("{what}: {count}");
+        assert!(count > 0, "no {what} came to an end");
+    }
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    use Bug::{
+        ExpiredGateCounts, HeadFalls, NeverVoid, NoCallBack, NoGate, NoHold, NoPrepare, NoSettle, OperationsStay,
+        RoundEndsEarly,
+    };
+    for bug in [
+        NoGate,
+        NoPrepare,
+        ExpiredGateCounts,
+        NeverVoid,
+        HeadFalls,
+        NoCallBack,
+        NoSettle,
+        NoHold,
+        RoundEndsEarly,
+        OperationsStay,
+    ] {
+        let found = (0..60).find_map(|seed| run(seed, Some(bug)).err());
+        println!("{bug:?}: {}", found.unwrap_or_else(|| panic!("{bug:?} is not found")));
+    }
+}

@@ -1,0 +1,231 @@
+//! The workers of the simulator, and what lies between them.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use pflex_common::clock::MonotonicTime;
+use pflex_proto::{
+    codec::Wire as _,
+    data::CopyRequest,
+    frame::FrameKind,
+    ids::{DeviceId, LogTime, Member},
+    pb::{CutOrder, CutStep},
+};
+use rand::RngExt;
+use tokio::sync::mpsc;
+
+use super::{Bug, Checked, SentFrame, Tap, World, clients::CLIENT};
+use crate::{
+    admission::ConnectionId,
+    device::MemoryDevice,
+    payload::Payload,
+    replication::{Event, Message, RequestId, Time},
+    store::{MemoryMeta, MetaError},
+    worker::{Report, effects::Fetched, memory::Memory, testing, worker::Worker},
+};
+
+pub(super) const NODES: usize = 3;
+
+pub(super) struct Node {
+    pub(super) worker: Worker,
+    device: Arc<MemoryDevice>,
+    meta: Arc<MemoryMeta>,
+    fetched: mpsc::UnboundedReceiver<Fetched>,
+    remembered: mpsc::UnboundedReceiver<Result<(), MetaError>>,
+    reports: mpsc::Receiver<Report>,
+    /// On their way here: from other copies in order, from the leader and of moves in any order.
+    messages: VecDeque<Message<Payload>>,
+    pub(super) orders: Vec<CutOrder>,
+    /// Each has its sender as its connection.
+    frames: Vec<SentFrame>,
+}
+
+pub(super) struct Nodes {
+    pub(super) all: Vec<Node>,
+    now: Time,
+}
+
+impl Node {
+    fn open(index: usize, (device, meta): (Arc<MemoryDevice>, Arc<MemoryMeta>), now: Time, bug: Option<Bug>) -> Self {
+        let (mut config, reports) = testing::config_of(index as u8 + 1, device.clone(), &meta);
+        config.opened_at = MonotonicTime::from_start(Duration::from_nanos(now.0));
+        let (memory, remembered) = Memory::new(config.opened.configs.clone());
+        let (sender, fetched) = mpsc::unbounded_channel();
+        let mut worker = Worker::new(config, Arc::default(), mpsc::channel(1).1);
+        (worker.memory, worker.fetched) = (memory, sender);
+        worker.tap = Some(Tap { now, messages: Vec::new(), calls_nothing_back: bug == Some(Bug::NoCallBack) });
+        worker.connections.tap = Some(Vec::new());
+        worker.links.targets = (0..NODES).map(|to| (DeviceId(to as u32 + 1), ConnectionId(to as u64))).collect();
+        let (messages, orders, frames) = Default::default();
+        Self { worker, device, meta, fetched, remembered, reports, messages, orders, frames }
+    }
+
+    fn take_completions(&mut self) {
+        while let Ok(fetched) = self.fetched.try_recv() {
+            self.worker.on_fetched(fetched);
+        }
+        if let Poll::Ready(durable) = self.worker.store.poll_durable(&mut Context::from_waker(Waker::noop())) {
+            self.worker.on_durable(durable);
+        }
+    }
+}
+
+impl Nodes {
+    pub(super) fn new(bug: Option<Bug>) -> Self {
+        let open = |index| Node::open(index, testing::disk_with(index as u8 + 1, 128), Time(0), bug);
+        let mut nodes = Self { all: (0..NODES).map(open).collect(), now: Time(0) };
+        nodes.pass(Duration::from_secs(4));
+        nodes
+    }
+
+    pub(super) fn pass(&mut self, time: Duration) {
+        self.now = self.now.plus(time);
+        self.all.iter_mut().flat_map(|node| &mut node.worker.tap).for_each(|tap| tap.now = self.now);
+    }
+
+    pub(super) fn member(&self, index: usize) -> Member {
+        self.all[index].worker.own
+    }
+
+    /// What the links and the leader's stream do for a node now and then.
+    fn tick(&mut self, index: usize) {
+        let revision = |node: &Node| (node.worker.own.device.0, node.worker.counters.layers.borrow().trees_revision);
+        let reported: HashMap<u32, u64> = self.all.iter().map(revision).collect();
+        for other in (0..NODES).filter(|other| *other != index) {
+            let [here, there] = self.all.get_disjoint_mut([index, other]).unwrap().map(|node| &mut node.worker);
+            let request = here.leases.request(self.now, there.own);
+            let epochs = there.slots.iter().filter_map(|(pg, slot)| Some((*pg, slot.core.epoch()?)));
+            if let Some(grant) = there.leases.grant(self.now, &request, epochs.collect()) {
+                here.leases.granted(self.now, grant);
+            }
+        }
+        let worker = &mut self.all[index].worker;
+        worker.log_time.observe(1, LogTime(1), MonotonicTime::now());
+        worker.merging.hear(Arc::new(reported));
+        for tree in worker.store.vtrees().into_iter().filter(|tree| worker.map.is_tree_deleted(*tree)) {
+            worker.orphans.doom(tree);
+        }
+        worker.on_tick();
+    }
+}
+
+impl World {
+    /// Each thing that waits for a node happens now, or later.
+    pub(super) async fn run_node(&mut self, index: usize) {
+        if self.random.random_ratio(1, 5) {
+            self.nodes.tick(index);
+        }
+        let peers: Vec<Member> =
+            (0..NODES).filter(|other| *other != index).map(|other| self.nodes.member(other)).collect();
+        let (node, random) = (&mut self.nodes.all[index], &mut self.random);
+        for pg in self.leader.map.pgs.keys().filter(|pg| !node.worker.slots.contains_key(pg)).collect::<Vec<_>>() {
+            node.worker.slot(*pg);
+            node.worker.events.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
+        }
+        node.worker.settle();
+        if node.worker.map.revision < self.leader.map.revision && random.random_ratio(1, 3) {
+            node.worker.on_map(Arc::clone(&self.leader.map));
+            node.worker.settle();
+        }
+        while random.random()
+            && let Ok(remembered) = node.remembered.try_recv()
+        {
+            node.worker.on_remembered(remembered);
+        }
+        for order in node.orders.extract_if(.., |_| random.random()).collect::<Vec<_>>() {
+            node.worker.on_cut_order(&order, self.leader.inbox.0.clone());
+            if self.bug == Some(Bug::NoGate) {
+                let open = CutOrder { step: CutStep::Open.into(), ..order.clone() };
+                node.worker.on_cut_order(&open, mpsc::channel(1).0);
+            }
+            node.orders.extend(Some(order).filter(|_| random.random_ratio(1, 4)));
+        }
+        for frame in node.frames.extract_if(.., |_| random.random()).collect::<Vec<_>>() {
+            deliver(&mut node.worker, &frame, self.bug);
+            node.frames.extend(Some(frame).filter(|_| random.random_ratio(1, 4)));
+        }
+        // The links between copies stall for a while now and then, while the leader's go on.
+        let stalls = self.step < super::STEPS && (self.step / 60) % 9 == index as u64;
+        while !stalls
+            && random.random_ratio(9, 10)
+            && let Some(message) = node.messages.pop_front()
+        {
+            node.worker.events.push_back((message.pg, Event::Message(message)));
+            node.worker.decide();
+        }
+        while random.random_ratio(2, 3) {
+            node.take_completions();
+        }
+        node.worker.settle();
+        node.worker.sort_if_ready().await;
+        tokio::task::yield_now().await;
+        // Whatever a primary proposes, the other copy leads next.
+        while let Ok(report) = self.nodes.all[index].reports.try_recv() {
+            let Report::Propose { proposal, .. } = report else { continue };
+            if self.leader.map.pgs[&proposal.pg].epoch == proposal.expected_epoch {
+                self.move_lead(proposal.pg.index.0 as usize);
+            }
+        }
+    }
+
+    /// Puts what the workers have sent on its way. Clients hear their answers at once.
+    pub(super) fn route_frames(&mut self) -> Checked {
+        for from in 0..NODES {
+            let worker = &mut self.nodes.all[from].worker;
+            let messages = std::mem::take(&mut worker.tap.as_mut().unwrap().messages);
+            let frames = std::mem::take(worker.connections.tap.as_mut().unwrap());
+            for message in messages {
+                if let Some(to) = self.nodes.all.iter_mut().find(|node| node.worker.own == message.to) {
+                    to.messages.push_back(message);
+                }
+            }
+            for frame in frames {
+                if frame.connection == CLIENT {
+                    self.hear_answer(&frame)?;
+                } else {
+                    let to = &mut self.nodes.all[frame.connection.0 as usize];
+                    to.frames.push(SentFrame { connection: ConnectionId(from as u64), ..frame });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A node loses its power and starts again with what its disk has kept.
+    pub(super) fn cut_power(&mut self) {
+        let index = self.random.random_range(0..NODES);
+        let mut old = self.nodes.all.remove(index);
+        let disk = (old.device.crash(&mut self.random), old.meta.crash(0));
+        let mut new = Node::open(index, disk, self.nodes.now, self.bug);
+        // Answers on the connections of its last life reach nobody.
+        let last = old.worker.pending.next_id();
+        while new.worker.pending.next_id() < last {}
+        for other in &mut self.nodes.all {
+            other.messages.retain(|message| message.from != old.worker.own);
+            other.worker.tell_all(|| Event::PeerDisconnected(old.worker.own));
+            other.worker.tell_all(|| Event::PeerConnected(new.worker.own));
+            other.worker.decide();
+        }
+        self.nodes.all.insert(index, new);
+        self.nodes.pass(Duration::from_secs(6));
+        self.clients.connection_lost(index);
+        self.after_restart(index);
+    }
+}
+
+/// A frame of a move.
+fn deliver(worker: &mut Worker, frame: &SentFrame, bug: Option<Bug>) {
+    if frame.kind == FrameKind::Copy {
+        let mut copy = CopyRequest::from_bytes(&frame.body).unwrap();
+        copy.executed = copy.executed.filter(|_| bug != Some(Bug::OperationsStay));
+        worker.on_copy(frame.connection, frame.request_id, &copy, &frame.payload);
+    } else {
+        let outcome = if frame.kind == FrameKind::WriteReply { Ok(()) } else { Err("refused".to_owned()) };
+        worker.on_copied(RequestId(frame.request_id), outcome);
+    }
+    worker.decide();
+}
