@@ -4,6 +4,7 @@ mod access;
 mod chunks;
 mod promise;
 mod record;
+mod relocate;
 mod serve;
 pub(super) mod space;
 mod unmap;
@@ -132,6 +133,12 @@ pub(super) enum Verb {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+    /// Move it with its snapshots to another pool, while it is in use.
+    #[command(after_help = "Example:\n  pflex volume move db --pool fast --wait")]
+    Move(relocate::MoveArgs),
+    /// Give a clone its own copy of the data that it shares with other volumes, while it is in use.
+    #[command(after_help = "Example:\n  pflex volume flatten db-test --wait")]
+    Flatten(relocate::FlattenArgs),
     /// Show it to a client, which then serves it as an NBD export of its name.
     #[command(after_help = "Example:\n  pflex volume map db sdc1 --access ro")]
     Map {
@@ -240,6 +247,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             promise::check(&session, &volume).await;
             print(tool, &session, &volume).await
         }
+        Verb::Move(args) => relocate::move_volume(tool, &session, args).await,
+        Verb::Flatten(args) => relocate::flatten(tool, &session, args).await,
         Verb::List { view } => {
             view.show(tool, async || {
                 let fresh = view.freshness();

@@ -1,0 +1,128 @@
+//! `pflex volume move` and `pflex volume flatten`. The servers do the copying, so it goes on when this command ends.
+
+use std::time::{Duration, Instant};
+
+use pflex_proto::pb::{
+    CancelMoveRequest, MoveVolumeRequest, ShowMoveReply, ShowMoveRequest, TreeMoveStatus,
+    relocation_client::RelocationClient,
+};
+
+use super::{Of, Tool};
+use crate::{
+    client::{Freshness, Session, ask, change},
+    error::{Exit, Failure},
+    output::{Document, Record, Value},
+    units::format_size,
+};
+
+/// Between two looks, and between two lines of progress.
+const PAUSE: Duration = Duration::from_millis(100);
+const TELL_EVERY: Duration = Duration::from_secs(5);
+
+#[derive(clap::Args, Debug)]
+#[command(group = clap::ArgGroup::new("action").required(true))]
+pub(in crate::cli) struct MoveArgs {
+    #[arg(add = Of::Volumes.candidates())]
+    name: String,
+    /// The pool to move it to.
+    #[arg(long, group = "action", add = Of::Pools.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pool: Option<String>,
+    /// Show how far its move or flattening is.
+    #[arg(long, group = "action")]
+    status: bool,
+    /// End its move or flattening. It stays where it is, and what was copied is freed.
+    #[arg(long, group = "action")]
+    cancel: bool,
+    /// Return when it is in the new pool.
+    #[arg(long, conflicts_with_all = ["status", "cancel"])]
+    wait: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub(in crate::cli) struct FlattenArgs {
+    #[arg(add = Of::Volumes.candidates())]
+    name: String,
+    /// Return when it is done. Without this, `pflex volume move NAME --status` shows how far it is.
+    #[arg(long)]
+    wait: bool,
+}
+
+pub(super) async fn move_volume(tool: &Tool, session: &Session, args: MoveArgs) -> Result<(), Failure> {
+    let MoveArgs { name, pool, cancel, wait, .. } = args;
+    if let Some(pool) = pool {
+        let request = MoveVolumeRequest { request: None, volume: name.clone(), pool };
+        return begin(tool, session, &format!("move volume {name}"), request, wait).await;
+    }
+    if cancel {
+        let request = CancelMoveRequest { request: None, volume: name.clone() };
+        change!(session, &format!("cancel the move of volume {name}"), RelocationClient.cancel_move(request))?;
+    }
+    print(tool, look(session, &format!("show the move of volume {name}"), &name).await?)
+}
+
+pub(super) async fn flatten(
+    tool: &Tool,
+    session: &Session,
+    FlattenArgs { name, wait }: FlattenArgs,
+) -> Result<(), Failure> {
+    let request = MoveVolumeRequest { request: None, volume: name.clone(), pool: String::new() };
+    begin(tool, session, &format!("flatten volume {name}"), request, wait).await
+}
+
+async fn begin(
+    tool: &Tool,
+    session: &Session,
+    what: &str,
+    request: MoveVolumeRequest,
+    wait: bool,
+) -> Result<(), Failure> {
+    let (name, started) = (request.volume.clone(), Instant::now());
+    let to_tree = change!(session, what, RelocationClient.move_volume(request))?.to_tree_id;
+    let mut told = started;
+    loop {
+        let shown = look(session, what, &name).await?;
+        if !wait || shown.volume.as_ref().is_some_and(|volume| volume.vtree_id == to_tree) {
+            return print(tool, shown);
+        }
+        let Some(moving) = shown.moving.filter(|moving| moving.to_tree_id == to_tree) else {
+            let why = format!("{what}: that was called off, and the volume is in pool {} as before", shown.pool);
+            return Err(Failure::new(Exit::Conflict, why).remedy("`pflex event list` has the reason"));
+        };
+        if tool.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
+            return Err(Failure::new(Exit::TimedOut, format!("{what}: it goes on, {}", progress(&moving)))
+                .remedy(format!("`pflex volume move {name} --status` shows how far it is, and --cancel ends it")));
+        }
+        if told.elapsed() >= TELL_EVERY {
+            told = Instant::now();
+            eprintln!("{}", progress(&moving));
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+async fn look(session: &Session, what: &str, name: &str) -> Result<ShowMoveReply, Failure> {
+    ask!(
+        session,
+        what,
+        Freshness::Linearizable,
+        RelocationClient.show_move(ShowMoveRequest { volume: name.to_owned() })
+    )
+}
+
+fn progress(TreeMoveStatus { round, copied_bytes, trouble, .. }: &TreeMoveStatus) -> String {
+    let waits = if trouble.is_empty() { String::new() } else { format!("; it waits: {trouble}") };
+    format!("{} copied, round {round}{waits}", format_size(*copied_bytes))
+}
+
+fn print(tool: &Tool, ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> Result<(), Failure> {
+    let name = volume.unwrap_or_default().name;
+    let moving = moving.as_ref();
+    let record = Record::new(&name)
+        .column("name", "NAME", &name)
+        .column("pool", "POOL", pool)
+        .column("moving_to", "MOVING TO", moving.map(|moving| &moving.to_pool))
+        .column("round", "ROUND", moving.map(|moving| moving.round))
+        .column("copied_bytes", "COPIED", moving.map(|moving| Value::Bytes(moving.copied_bytes)))
+        .column("trouble", "TROUBLE", moving.map(|moving| &moving.trouble).filter(|trouble| !trouble.is_empty()));
+    tool.print(&Document::One(record))
+}

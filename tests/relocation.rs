@@ -1,0 +1,151 @@
+//! Volumes move to another pool under IO and while processes are killed, and their layers outlive the loss of the MDMs.
+
+mod kit;
+
+use kit::{
+    ByHand, Cluster,
+    io::{MIB, PATIENCE, WRITTEN, block, disk, eventually, expect_block, expect_kept, keep, number, under_io, until},
+};
+use pflex_jepsen::nbd::NbdClient;
+
+const KEPT: u64 = 48;
+/// A block that the writer leaves alone, and that differs from snapshot to snapshot.
+const MARK: u64 = WRITTEN + MIB / 2;
+
+/// Makes the pool `other` of one copy, on a server `sds3` beside the two of `up`.
+fn add_pool(cluster: &Cluster, policy: &str, device_bytes: u64) -> ByHand {
+    cluster.expect(0, &format!("pool create other --domain default --copies 1 --pgs 16 --write-policy {policy}"));
+    cluster.expect(0, "sds add sds3 --domain default");
+    let dir = cluster.dir();
+    let mut text = std::fs::read_to_string(dir.join("sds2/config.toml")).expect("up wrote it").replace("sds2", "sds3");
+    for port in [9_701, 9_101, 9_201] {
+        text = text.replace(&cluster.at(port).to_string(), &cluster.at(port + 1).to_string());
+    }
+    let mut config: toml::Table = text.parse().expect("TOML");
+    let device = config["device"][0].as_table_mut().expect("it has a device");
+    device.insert("pool".into(), "other".into());
+    device.insert("size_bytes".into(), i64::try_from(device_bytes).expect("small").into());
+    std::fs::create_dir_all(dir.join("sds3")).expect("a directory");
+    std::fs::write(dir.join("sds3/config.toml"), config.to_string()).expect("a file");
+    let server = cluster.by_hand("sds3");
+    until(cluster, "sds show sds3", |row| number(row, "pgs_primary") == 16);
+    server
+}
+
+fn mark(disk: &mut NbdClient, stamp: u64) {
+    disk.write(MARK, &block(stamp), false).expect("all is well");
+}
+
+fn expect_marked(cluster: &Cluster, volume: &str, stamp: u64) {
+    if volume != "demo" {
+        cluster.expect(0, &format!("volume map {volume} sdc1 --access ro"));
+    }
+    let mut disk = eventually("the volume is exported", || NbdClient::open(cluster.at(8005), volume, PATIENCE).ok());
+    expect_kept(&mut disk, KEPT);
+    expect_block(&mut disk, MARK, stamp);
+}
+
+/// `demo` has the mark 3, its snapshot `a` and the clone `copy` of that have 1, and its snapshot `b` has it trimmed.
+fn make_history(cluster: &Cluster) -> NbdClient {
+    let mut disk = disk(cluster);
+    keep(&mut disk, KEPT);
+    mark(&mut disk, 1);
+    cluster.expect(0, "snapshot create demo@a");
+    disk.trim(MARK, 4096).expect("all is well");
+    cluster.expect(0, "snapshot create demo@b");
+    cluster.expect(0, "volume clone demo@a copy");
+    mark(&mut disk, 3);
+    disk
+}
+
+fn expect_history(cluster: &Cluster) {
+    for (volume, stamp) in [("demo", 3), ("demo@a", 1), ("demo@b", 0), ("copy", 1)] {
+        expect_marked(cluster, volume, stamp);
+    }
+}
+
+#[test]
+fn a_volume_moves_to_a_writeback_pool_and_back_under_io() {
+    let cluster = Cluster::start();
+    let _third = add_pool(&cluster, "writeback", 1 << 30);
+    let mut disk = make_history(&cluster);
+    cluster.expect(3, "volume move demo --pool nowhere");
+    cluster.expect(4, "volume move demo@a --pool other");
+    cluster.expect(4, "volume move demo --cancel");
+    under_io(&cluster, || {
+        for pool in ["other", "default"] {
+            mark(&mut disk, 3);
+            assert_eq!(cluster.json(&format!("volume move demo --pool {pool} --wait -o json"))["pool"], pool);
+            disk.flush().expect("what the old pool had in memory is durable");
+            expect_history(&cluster);
+        }
+    });
+}
+
+#[test]
+fn a_move_goes_on_when_its_target_a_source_and_the_leader_are_killed() {
+    let cluster = Cluster::start_of("--mdm 3 --sds 2 --sdc 1");
+    let third = add_pool(&cluster, "sync", 1 << 30);
+    make_history(&cluster);
+    drop(third);
+    let _third = under_io(&cluster, || {
+        cluster.expect(0, "volume move demo --pool other");
+        until(&cluster, "volume move demo --status", |row| row["trouble"].is_string());
+        cluster.expect(4, "snapshot delete demo@a --yes");
+        let third = cluster.by_hand("sds3");
+        cluster.kill(&format!("mdm{}", cluster.json("cluster status -o json")["leader"]));
+        cluster.kill("sds1");
+        until(&cluster, "volume move demo --status", |row| row["pool"] == "other");
+        third
+    });
+    expect_history(&cluster);
+    // Nothing of it is read from the old pool any more.
+    cluster.kill("sds2");
+    expect_marked(&cluster, "demo", 3);
+}
+
+#[test]
+fn a_move_into_a_pool_without_room_is_called_off_and_frees_what_it_took() {
+    let cluster = Cluster::start();
+    let _third = add_pool(&cluster, "sync", 256 * MIB);
+    for (volume, chunks) in [("large", 256), ("small", 32)] {
+        cluster.expect(0, &format!("volume create {volume} --size 320MiB"));
+        cluster.expect(0, &format!("volume map {volume} sdc1 --wait"));
+        let mut disk = kit::io::disk_of(&cluster, volume);
+        keep(&mut disk, chunks);
+        let moved = || cluster.run(&format!("volume move {volume} --pool other --wait"), &[]).status.code();
+        match volume {
+            "large" => assert_eq!(moved(), Some(4)),
+            _ => eventually("the room is back", || (moved() == Some(0)).then_some(())),
+        }
+        expect_kept(&mut disk, chunks);
+    }
+    assert!(cluster.expect(0, "event list -o json").contains("the new pool has no room"));
+}
+
+#[test]
+fn snapshots_clones_and_moves_of_after_a_backup_survive_the_restore_of_the_mdms() {
+    let cluster = Cluster::start();
+    let backup = cluster.dir().join("backup").display().to_string();
+    cluster.expect(0, "snapshot create demo@deleted");
+    cluster.expect(0, &format!("cluster backup {backup}"));
+    make_history(&cluster);
+    cluster.expect(0, "snapshot delete demo@deleted --yes");
+    cluster.expect(0, "volume flatten demo --wait");
+    expect_history(&cluster);
+
+    cluster.kill("mdm1");
+    std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("its process is dead");
+    let config = cluster.dir().join("mdm1/config.toml").display().to_string();
+    cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));
+    let _mdm = cluster.by_hand("mdm1");
+    until(&cluster, "cluster status", |status| {
+        status["recovering"] == true && status["awaited_sds"].as_array().is_some_and(Vec::is_empty)
+    });
+    cluster.expect(0, "cluster end-recovery");
+    expect_history(&cluster);
+    cluster.expect(3, "snapshot show demo@deleted");
+    cluster.expect(0, "snapshot create demo@later");
+    mark(&mut disk(&cluster), 4);
+    expect_marked(&cluster, "demo@later", 3);
+}
