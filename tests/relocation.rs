@@ -37,7 +37,7 @@ fn mark(disk: &mut NbdClient, stamp: u64) {
 }
 
 fn expect_marked(cluster: &Cluster, volume: &str, stamp: u64) {
-    if volume != "demo" {
+    if cluster.json(&format!("volume show {volume} -o json"))["mappings"][0].is_null() {
         cluster.expect(0, &format!("volume map {volume} sdc1 --access ro"));
     }
     let mut disk = eventually("the volume is exported", || NbdClient::open(cluster.at(8005), volume, PATIENCE).ok());

@@ -113,7 +113,9 @@ impl State {
                 hold!(is != Counts::Newer, "tree {id} has forgotten layer {layer}");
                 hold!(was != Counts::OfNobody || is == was, "tree {id} found something of nobody's layer {layer}");
             }
-            for volume in self.volumes_of_tree(id) {
+            // What a recovery takes from the devices (L13) includes the restores and moves since the backup.
+            let is_reported = self.known_trees.changes().any(|(known, ..)| known == id);
+            for volume in self.volumes_of_tree(id).filter(|_| !is_reported) {
                 let was = self.volumes.changes().find(|(changed, ..)| *changed == volume.id);
                 let Some(head) = was.map_or(Some(volume.head), |(_, before, _)| before.map(|before| before.head))
                 else {
