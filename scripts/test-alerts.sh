@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
 # Each alert is raised by what it is about: a cluster of its own is hurt in one way after the other, under load, and a Prometheus that
 # scrapes it must raise the alert. No alert is raised before its fault, and what is mended ends it.
-# usage: test-alerts.sh      As root also those alerts that need a disk which is slow or full.
+# usage: test-alerts.sh      As root also those alerts that need a disk which is slow or full, or access to a server's memory.
 #
-# PflexCopiesDiffer has no fault here: copies that are sound and differ take a mistake of pflex itself. PflexDeviceLost is left to
-# test-telemetry.sh, where a disk fails.
+# PflexDeviceLost is left to test-telemetry.sh, where a disk fails.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/cluster.sh"
@@ -62,6 +61,13 @@ for disk, place in places:
     disk.flush()
 PYTHON
 }
+
+# Does what bad memory does to server $2: the first block of file $1 changes together with its checksum, so the copy is sound by itself
+# and only a comparison with the other copy shows it. Fails if the server has no copy of the block.
+corrupt_copy() {
+  "$root/scripts/corrupt_copy.py" "$1" "$(process_pid "$2")" "$cluster_dir/$2/device0"
+}
+corrupt_one_copy() { corrupt_copy "$1" sds2 || corrupt_copy "$1" sds3; }
 scrub_fails() { ! "$pflex" pool scrub default --wait; }
 
 telemetry_tools
@@ -140,4 +146,15 @@ raises
 process_start mdm1
 process_start mdm2
 mended
+
+# Last, because this alert looks back over an hour.
+if [ "$(id -u)" = 0 ]; then
+  fault "bad memory changes a block and its checksum on one copy, and a scrub compares the copies" PflexCopiesDiffer
+  volume_ready doomed 8MiB || die "the volume cannot be opened"
+  head -c 1M /dev/urandom >"$cluster_dir/noise"
+  nbdcopy --request-size=1048576 "$cluster_dir/noise" "$(nbd_uri doomed)"
+  wait_for 30 "the block on a disk" corrupt_one_copy "$cluster_dir/noise"
+  "$pflex" pool scrub default --wait >/dev/null || true
+  raises
+fi
 say "alerts: each was raised by its fault"

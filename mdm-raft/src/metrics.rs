@@ -25,6 +25,8 @@ pflex_common::instruments! {
     TERM: Gauge = "pflex.mdm.raft.term", "{term}", [];
     /// 1 if this member leads and a majority answers it, 0 if not. The sum over all members is 1 while decisions are made.
     LEADING: UpDownCounter = "pflex.mdm.raft.leading", "{member}", [];
+    /// Leaderships that this member has seen begin since it started. An election that nobody wins raises only the term.
+    LEADER_CHANGES: Counter = "pflex.mdm.raft.leader.changes", "{change}", [];
     /// For how long this member has known of no working majority.
     SILENCE: Gauge = "pflex.mdm.raft.silence", "s", [];
     /// The number of the last entry in this member's log.
@@ -114,6 +116,7 @@ fn raft(readings: &mut Readings<'_>, group: &RaftGroup, leads: bool) {
     let last = status.last_log.unwrap_or(0);
     readings.put(&TERM, [], status.term as f64);
     readings.put(&LEADING, [], i64::from(leads));
+    readings.put(&LEADER_CHANGES, [], group.leader().borrow().leaderships);
     readings.put(&SILENCE, [], group.silence().as_secs_f64());
     readings.put(&LOG_LAST, [], last as f64);
     readings.put(&LOG_APPLIED, [], status.applied.map_or(0, |applied| applied.index) as f64);

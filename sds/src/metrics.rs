@@ -42,6 +42,14 @@ pflex_common::instruments! {
     JOURNAL_LIMIT: UpDownCounter = "pflex.sds.journal.limit", "By", ["pflex.device.id"];
     /// Bytes of the journal that a crash now would replay.
     JOURNAL_USAGE: UpDownCounter = "pflex.sds.journal.usage", "By", ["pflex.device.id"];
+    /// Changes that are queued for the journal and not durable yet.
+    JOURNAL_PENDING: UpDownCounter = "pflex.sds.journal.pending", "{change}", ["pflex.device.id"];
+    /// Changes that wait for a checkpoint to free space in the journal. The device takes no requests while there are any.
+    JOURNAL_BLOCKED: UpDownCounter = "pflex.sds.journal.blocked", "{change}", ["pflex.device.id"];
+    /// Checkpoints, each of which carries a part of the journal to the data area.
+    CHECKPOINTS: Counter = "pflex.sds.checkpoint.completed", "{checkpoint}", ["pflex.device.id"];
+    /// Chunks and placement groups with changes that only the journal has.
+    CHECKPOINT_BACKLOG: UpDownCounter = "pflex.sds.checkpoint.backlog", "{row}", ["pflex.device.id"];
 
     /// Placement groups with a copy on the device, by the role of that copy: `primary`, `backup`, or `joining` (it is being
     /// filled).
@@ -104,6 +112,10 @@ fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters
     readings.put(&DEVICE_USAGE, [id], level(&counters.used_bytes));
     readings.put(&JOURNAL_LIMIT, [id], level(&counters.journal_bytes));
     readings.put(&JOURNAL_USAGE, [id], level(&counters.journal_used_bytes));
+    readings.put(&JOURNAL_PENDING, [id], level(&counters.journal_pending));
+    readings.put(&JOURNAL_BLOCKED, [id], level(&counters.journal_blocked));
+    readings.put(&CHECKPOINTS, [id], count(&counters.checkpoints));
+    readings.put(&CHECKPOINT_BACKLOG, [id], level(&counters.checkpoint_backlog));
 
     readings.put(&GROUPS, [id, &"primary"], groups(&counters.pgs_primary));
     readings.put(&GROUPS, [id, &"backup"], groups(&counters.pgs_backup));
@@ -149,6 +161,8 @@ mod tests {
         counters.pgs_backup.store(12, Relaxed);
         counters.resync_left_bytes.store(77, Relaxed);
         counters.scrub_mismatches.store(2, Relaxed);
+        counters.checkpoints.store(9, Relaxed);
+        counters.journal_blocked.store(3, Relaxed);
 
         let seen = REGISTRY.snapshot();
         let value = |name: &str, more: &[&str]| {
@@ -165,6 +179,8 @@ mod tests {
         assert_eq!(value("pflex.sds.group.count", &["backup"]), 12.0);
         assert_eq!(value("pflex.sds.resync.left", &[]), 77.0);
         assert_eq!(value("pflex.sds.scrub.found", &["differ"]), 2.0);
+        assert_eq!(value("pflex.sds.checkpoint.completed", &[]), 9.0);
+        assert_eq!(value("pflex.sds.journal.blocked", &[]), 3.0);
 
         drop(observer);
         assert!(REGISTRY.snapshot().value("pflex.sds.io.refused", &["4711"]).is_none(), "a device that is gone");

@@ -55,6 +55,8 @@ async fn one_member_speaks_of_the_cluster_whoever_leads() {
     until("pflex.pool.provisioned", &["measured"], GIB as f64).await;
     // The new leader misses the old one.
     until("pflex.cluster.health", &[], 1.0).await;
+    // The new leader has seen two leaderships, and the other member at least the first.
+    at_least("pflex.mdm.raft.leader.changes", &[], 3.0);
     cluster.stop().await;
     assert_eq!(value("pflex.pool.provisioned", &["measured"]), None, "who has ended says nothing");
 }

@@ -67,6 +67,14 @@ pub(crate) struct DeviceCounters {
     pub(crate) free_bytes: AtomicU64,
     pub(crate) journal_bytes: AtomicU64,
     pub(crate) journal_used_bytes: AtomicU64,
+    /// Checkpoints completed since the device was opened.
+    pub(crate) checkpoints: AtomicU64,
+    /// Chunks and groups that the next checkpoints have to persist.
+    pub(crate) checkpoint_backlog: AtomicU64,
+    /// Changes that are not durable yet.
+    pub(crate) journal_pending: AtomicU64,
+    /// Changes that wait for a checkpoint to free space in the journal.
+    pub(crate) journal_blocked: AtomicU64,
     /// Journal groups that are durable, in all lives since the device was empty (S26).
     pub(crate) durable_groups: AtomicU64,
     pub(crate) pgs_primary: AtomicU32,

@@ -66,6 +66,10 @@ impl Worker {
         counters.free_bytes.store(u64::from(stats.units_available).saturating_sub(spare) * unit, Ordering::Relaxed);
         counters.journal_bytes.store(stats.journal_bytes, Ordering::Relaxed);
         counters.journal_used_bytes.store(stats.journal_used_bytes, Ordering::Relaxed);
+        counters.checkpoints.store(stats.checkpoints, Ordering::Relaxed);
+        counters.checkpoint_backlog.store(stats.dirty, Ordering::Relaxed);
+        counters.journal_pending.store(stats.pending_changes, Ordering::Relaxed);
+        counters.journal_blocked.store(stats.waiting_changes, Ordering::Relaxed);
         counters.durable_groups.store(stats.durable_groups, Ordering::Relaxed);
         counters.waiting.store(!self.pending.is_empty(), Ordering::Relaxed);
         counters.starved.store(stats.units_refused > 0, Ordering::Relaxed);

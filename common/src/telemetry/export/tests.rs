@@ -163,6 +163,9 @@ async fn all_three_signals_arrive_with_what_the_process_is() {
 #[derive(Clone)]
 struct Picky;
 
+/// Lost log records are counted for the whole process, so tests that lose some take turns.
+static LOSING_LOGS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 const TOO_OLD: &str = "too old";
 
 #[tonic::async_trait]
@@ -200,6 +203,7 @@ impl MetricsService for Picky {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_collector_rejects_of_a_message_is_lost() {
+    let _alone = LOSING_LOGS.lock().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let server = tonic::transport::Server::builder()
@@ -239,9 +243,17 @@ async fn what_a_collector_rejects_of_a_message_is_lost() {
 }
 
 /// A collector that answers when and how it likes.
+#[derive(Clone, Copy)]
 struct Odd {
     after: Duration,
     refuses: bool,
+}
+
+impl Odd {
+    async fn answer<R: Default>(self) -> Result<Response<R>, Status> {
+        tokio::time::sleep(self.after).await;
+        if self.refuses { Err(Status::permission_denied("not you")) } else { Ok(Response::new(R::default())) }
+    }
 }
 
 #[tonic::async_trait]
@@ -250,43 +262,79 @@ impl TraceService for Odd {
         &self,
         _: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        tokio::time::sleep(self.after).await;
-        if self.refuses {
-            Err(Status::permission_denied("not you"))
-        } else {
-            Ok(Response::new(ExportTraceServiceResponse::default()))
-        }
+        self.answer().await
     }
 }
 
-/// More than fits at once is told; whoever tells is not held up, nothing piles up, and the end does not wait.
+#[tonic::async_trait]
+impl LogsService for Odd {
+    async fn export(
+        &self,
+        _: Request<ExportLogsServiceRequest>,
+    ) -> Result<Response<ExportLogsServiceResponse>, Status> {
+        self.answer().await
+    }
+}
+
+#[tonic::async_trait]
+impl MetricsService for Odd {
+    async fn export(
+        &self,
+        _: Request<ExportMetricsServiceRequest>,
+    ) -> Result<Response<ExportMetricsServiceResponse>, Status> {
+        self.answer().await
+    }
+}
+
+/// Floods all three signals. The thread that records them must finish although an export may take an hour, the queues must keep
+/// their bounds, and the end of the process must not wait for the collector.
 async fn harms_nobody(listener: Option<TcpListener>, odd: Option<Odd>) {
-    const TOLD: usize = 100_000;
+    const RECORDED: u32 = 100_000;
+    let _alone = LOSING_LOGS.lock().await;
     let address = match &listener {
         Some(listener) => listener.local_addr().unwrap(),
         None => TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap(),
     };
     let held = match (listener, odd) {
         (Some(listener), Some(odd)) => {
-            let server = tonic::transport::Server::builder().add_service(TraceServiceServer::new(odd));
+            let server = tonic::transport::Server::builder()
+                .add_service(TraceServiceServer::new(odd))
+                .add_service(LogsServiceServer::new(odd))
+                .add_service(MetricsServiceServer::new(odd));
             drop(tokio::spawn(server.serve_with_incoming(crate::net::incoming(listener))));
             None
         }
         (listener, _) => listener,
     };
-    let endpoint = format!("http://{address}");
-    let settings = settings(&[("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", &endpoint), ("OTEL_BSP_MAX_QUEUE_SIZE", "1000")]);
-    let exports = Exports::new(&settings);
+    let exports = Exports::new(&settings(&[
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &format!("http://{address}")),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "3600000"),
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "1000"),
+        ("OTEL_BLRP_MAX_QUEUE_SIZE", "1000"),
+        ("OTEL_METRIC_EXPORT_INTERVAL", "50"),
+    ]));
     let (_, spans) = exports.spans.clone().unwrap();
+    let (_, records) = exports.records.clone().unwrap();
     let exporter = exports.start().unwrap();
-    let one = span("flood");
-    let telling = tokio::task::spawn_blocking({
-        let spans = Arc::clone(&spans);
-        move || (0..TOLD).for_each(|_| spans.put(one.clone()))
+    let recording = tokio::task::spawn_blocking(move || {
+        let (one, took) = (span("flood"), TOOK.series([&address]));
+        (0..RECORDED).for_each(|_| spans.put(one.clone()));
+        assert!(spans.waiting() <= 1_000, "{} spans wait", spans.waiting());
+        assert!(spans.dropped() > 0, "a flood does not fit");
+        let subscriber = tracing_subscriber::registry().with(bridge::to(Arc::clone(&records)));
+        tracing::subscriber::with_default(subscriber, || {
+            for _ in 0..RECORDED {
+                tracing::warn!("flood");
+                took.record(Duration::from_millis(1));
+                assert!(records.waiting() <= 2_000, "{} records wait or are being taken", records.waiting());
+            }
+        });
+        // A scrape is answered, too, while the exporter waits with its own snapshot.
+        let scraped = REGISTRY.snapshot();
+        let counted = scraped.value("pflex.test.export.duration", &[&address.to_string()]).map(metrics::Data::total);
+        assert_eq!(counted, Some(f64::from(RECORDED)));
     });
-    telling.await.unwrap();
-    assert!(spans.waiting() <= 1_000, "{} wait", spans.waiting());
-    assert!(spans.dropped() > 0, "a flood does not fit");
+    recording.await.unwrap();
     tokio::task::spawn_blocking(move || exporter.end(Duration::from_millis(10))).await.unwrap();
     drop(held);
 }

@@ -28,6 +28,8 @@ pub struct LeaderView {
     pub leader: Option<LeaderInfo>,
     /// Whether that is this member, with a quorum that answers it.
     pub leading: bool,
+    /// In how many terms this process has known a leader.
+    pub leaderships: u64,
 }
 
 /// Where clients find the voters, as one member knows it.
@@ -53,6 +55,7 @@ pub(super) fn watch(
     let (sender, receiver) = watch::channel(LeaderView::default());
     let (members, members_receiver) = watch::channel(members_of(&metrics.borrow_watched().membership_config.clone()));
     runtime.spawn(async move {
+        let (mut last_led_term, mut leaderships) = (None, 0);
         loop {
             let seen = metrics.borrow_and_update().clone();
             let known = members_of(&seen.membership_config);
@@ -68,7 +71,11 @@ pub(super) fn watch(
                 let node = seen.membership_config.get_node(&id)?;
                 Some(LeaderInfo { id, api_address: node.api_address.clone() })
             });
-            let view = LeaderView { term: seen.vote.leader_id().term(), leading, leader };
+            let term = seen.vote.leader_id().term();
+            if leader.is_some() && last_led_term.replace(term) != Some(term) {
+                leaderships += 1;
+            }
+            let view = LeaderView { term, leading, leader, leaderships };
             sender.send_if_modified(|current| {
                 let changed = *current != view;
                 *current = view;
