@@ -1,5 +1,7 @@
 //! The registry: components say that they run and where; everybody can ask who there is.
 
+use std::ops::RangeInclusive;
+
 use pflex_common::net::Peer;
 use pflex_proto::{
     pb::{
@@ -87,6 +89,7 @@ impl Discovery for Api {
             awaited: false,
             devices: Vec::new(),
             removed_below: 0,
+            removed_above: 0,
         }))
     }
 
@@ -148,7 +151,7 @@ impl Api {
             let cluster = state.cluster()?;
             let generation = (cluster.generation.get(), cluster.recovering);
             // A backup does not know the devices that came after it.
-            let removed_below = cluster.devices_of_backup.map_or(u32::MAX, |last| last.get().saturating_add(1));
+            let unknown = state.device_ids_after_the_backup().map_or((u32::MAX, 0), RangeInclusive::into_inner);
             let count = |registration: &Option<Registration>| registration.as_ref().map_or(0, |r| r.count);
             let known = match kind {
                 ComponentKind::Sds => state.sds_registering_as(name).map(|sds| {
@@ -171,7 +174,7 @@ impl Api {
                 }
                 ComponentKind::Mdm | ComponentKind::Mgmt | ComponentKind::Unspecified => None,
             };
-            Some((generation, removed_below, known))
+            Some((generation, unknown, known))
         };
         let kind = match kind {
             ComponentKind::Sds => "sds",
@@ -185,7 +188,8 @@ impl Api {
         };
         // With a quorum: an answer that is too old could miss an SDS that was just created, or name a removed one.
         let (revision, found) = self.read(false, find).await?;
-        let ((cluster_generation, recovering), removed_below, known) = found.ok_or_else(error::not_bootstrapped)?;
+        let ((cluster_generation, recovering), (removed_below, removed_above), known) =
+            found.ok_or_else(error::not_bootstrapped)?;
         let (id, registrations, awaited, devices) = known.ok_or_else(|| error::not_found(kind, name))?;
         Ok(RegisterReply {
             cluster_id: self.cluster().as_bytes().to_vec(),
@@ -198,6 +202,7 @@ impl Api {
             awaited,
             devices,
             removed_below,
+            removed_above,
         })
     }
 }

@@ -1,6 +1,9 @@
 //! Unmapping, and mapping read-only what was read-write, returns when every live SDS has confirmed (S20).
 
-use pflex_proto::pb::{Access, MapVolumeRequest, MappingReply, UnmapVolumeRequest, admin_client::AdminClient};
+use pflex_proto::pb::{
+    Access, ComponentKind, CreateSdsRequest, MapVolumeRequest, MappingReply, RegisterRequest, UnmapVolumeRequest,
+    admin_client::AdminClient, discovery_client::DiscoveryClient,
+};
 
 use crate::{
     cluster::{Cluster, GIB, PATIENCE},
@@ -57,5 +60,29 @@ async fn unmapping_waits_for_live_sdss_and_names_those_that_do_not_confirm() {
     let reader = map(&cluster, Access::ReadOnly).await;
     assert_eq!((reader.pending_until_log_ms, reader.waiting_for.len()), (0, 0), "all confirmed");
     assert_eq!(map(&cluster, Access::ReadWrite).await.pending_until_log_ms, 0);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unmapping_does_not_wait_for_a_server_without_devices() {
+    let cluster = Cluster::start(1).await;
+    cluster.create_pool("p", 8).await;
+    let _servers = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let created = cluster.client.write(PATIENCE, |connection, request| async move {
+        let message = CreateSdsRequest { request: Some(request), name: "diskless".into(), ..Default::default() };
+        AdminClient::new(connection).create_sds(message).await
+    });
+    created.await.unwrap();
+    let registered = cluster.client.read(PATIENCE, |connection| async move {
+        let (kind, name) = (ComponentKind::Sds.into(), "diskless".into());
+        let addresses = Some(Default::default());
+        let message = RegisterRequest { kind, name, process_id: vec![9; 16], addresses, ..Default::default() };
+        DiscoveryClient::new(connection).register(message).await
+    });
+    registered.await.unwrap();
+    cluster.create_volume("v", GIB).await.unwrap();
+    cluster.create_sdc("c").await;
+    cluster.map_volume("v", "c").await;
+    assert!(!unmap(&cluster).await.waiting_for.contains(&"diskless".to_owned()));
     cluster.stop().await;
 }

@@ -74,6 +74,8 @@ pub(super) struct Terms {
     pub(super) heard: BTreeMap<DeviceUuid, Heard>,
     /// One with a lower number of which it has not heard was removed.
     pub(super) removed_below: DeviceId,
+    /// So was one with a higher number, in a restored cluster. The backup does not know the devices in between (S19).
+    pub(super) removed_above: Option<DeviceId>,
     /// Those that begin anew if they are incomplete: what they hold is given up, or needed by nobody.
     pub(super) emptied: BTreeSet<DeviceUuid>,
 }
@@ -81,8 +83,11 @@ pub(super) struct Terms {
 impl Terms {
     fn is_removed(&self, device: &Superblock) -> bool {
         let is_of_here = device.cluster == self.cluster && device.sds == self.sds;
-        let was_given_out = device.device != DeviceId::default() && device.device < self.removed_below;
-        is_of_here && was_given_out && !self.heard.contains_key(&device.uuid)
+        is_of_here && self.remembers_giving_out(device.device) && !self.heard.contains_key(&device.uuid)
+    }
+
+    fn remembers_giving_out(&self, id: DeviceId) -> bool {
+        id != DeviceId::default() && (id < self.removed_below || self.removed_above.is_some_and(|bound| id > bound))
     }
 
     fn of(&self, device: DeviceUuid) -> StoreConfig {
@@ -347,6 +352,13 @@ mod tests {
             format_if_blank: false,
             allow_thin: false,
         }
+    }
+
+    #[test]
+    fn a_restored_cluster_remembers_the_devices_of_its_backup_and_those_since_the_restore() {
+        let terms = Terms { removed_below: DeviceId(4), removed_above: Some(DeviceId(100)), ..terms(1) };
+        let remembered = [0, 3, 4, 100, 101].map(|id| terms.remembers_giving_out(DeviceId(id)));
+        assert_eq!(remembered, [false, true, false, false, true]);
     }
 
     fn terms(cluster: u8) -> Terms {

@@ -77,7 +77,8 @@ impl Registration<'_> {
         };
         let heard = reply.devices.into_iter().filter_map(life).collect();
         let removed_below = DeviceId(reply.removed_below);
-        Ok(Terms { cluster, sds: SdsId(reply.id), heard, removed_below, emptied: BTreeSet::new() })
+        let removed_above = (reply.removed_above != 0).then_some(DeviceId(reply.removed_above));
+        Ok(Terms { cluster, sds: SdsId(reply.id), heard, removed_below, removed_above, emptied: BTreeSet::new() })
     }
 
     /// Registers the opened devices, after the cluster has heard what it waits for. From here on its generation is

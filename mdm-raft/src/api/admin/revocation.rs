@@ -34,7 +34,8 @@ impl Api {
         }
     }
 
-    /// The registered SDSs of the volume's domain; of all domains when the volume is gone.
+    /// The registered SDSs of the volume's domain; of all domains when the volume is gone. One without devices serves nothing,
+    /// and has no data thread that could confirm.
     fn servers_of(&self, volume: VolumeId) -> Vec<(SdsId, ProcessId, String, bool)> {
         self.look(|state| {
             let pool = state.volume(volume).and_then(|volume| state.pool(volume.pool));
@@ -42,6 +43,7 @@ impl Api {
             state
                 .all_sds()
                 .filter(|sds| domain.is_none_or(|domain| sds.domain == domain))
+                .filter(|sds| state.devices_of(sds.id).next().is_some())
                 .filter_map(|sds| Some((sds.id, sds.registration.as_ref()?.process, sds.name.clone(), sds.alive)))
                 .collect()
         })

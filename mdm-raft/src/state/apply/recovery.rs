@@ -190,8 +190,13 @@ impl State {
 
     /// Whether an id was given out by the cluster between the backup and the restore.
     pub(super) fn is_of_after_the_backup(&self, id: DeviceId) -> bool {
-        let Some(last) = self.cluster().and_then(|cluster| cluster.devices_of_backup) else { return false };
-        id > last && id.get() - last.get() <= Self::RESTORE_SKIP_SHORT && !self.devices.contains(id)
+        self.device_ids_after_the_backup().is_some_and(|ids| ids.contains(&id.get())) && !self.devices.contains(id)
+    }
+
+    /// The device ids that the cluster may have given out between the backup and the restore, if it was restored.
+    pub fn device_ids_after_the_backup(&self) -> Option<std::ops::RangeInclusive<u32>> {
+        let last = self.cluster()?.devices_of_backup?.get();
+        Some(last.saturating_add(1)..=last.saturating_add(Self::RESTORE_SKIP_SHORT))
     }
 
     /// Refuses the registration of an SDS that has not said what its devices knew before the restore.
