@@ -20,7 +20,7 @@ use rustix::{
 };
 use rustls::pki_types::CertificateDer;
 
-use crate::certificate::Member;
+use crate::certificate::{Member, Part};
 
 /// Netlink's header, `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
@@ -84,6 +84,12 @@ impl Peer {
     /// Whether it is one of the cluster's own processes: by its certificate, or because it belongs to the user who runs this one.
     pub fn is_of_the_cluster(&self) -> bool {
         self.certified || self.is_our_own()
+    }
+
+    /// Whether it may say from which address a browser logs in. A server or client that could would escape the back-off against
+    /// guessing. A console may have the certificate of the MDM beside it.
+    pub fn may_be_a_console(&self) -> bool {
+        self.is_of_the_cluster() && self.member.is_none_or(|member| matches!(member.part, Part::Mdm | Part::Mgmt))
     }
 
     /// The caller's end and ours.

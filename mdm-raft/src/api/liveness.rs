@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
 
-use super::Api;
+use super::{Api, access::Caller};
 use crate::{
     command::{Body, proto},
     liveness::{Heard, HeardDevice, HeardScrub, MAX_METRICS, StreamId},
@@ -43,11 +43,11 @@ impl LivenessService for Api {
     async fn beats(&self, request: Request<Streaming<Beat>>) -> Result<Response<Self::BeatsStream>, Status> {
         let term = self.leading()?;
         let (sender, receiver) = mpsc::channel(IN_FLIGHT);
-        let (api, beats) = (self.clone(), request.into_inner());
+        let (api, beats, caller) = (self.clone(), request.into_inner(), Caller::of_request());
         tokio::spawn(async move {
             let stream = api.liveness().open_stream();
             let mut heard_from = None;
-            let end = follow(&api, term, beats, stream, &sender, &mut heard_from).await;
+            let end = caller.scope(follow(&api, term, beats, stream, &sender, &mut heard_from)).await;
             if let Some(sds) = heard_from {
                 api.liveness().stream_ended(sds, stream);
             }
@@ -63,6 +63,13 @@ impl LivenessService for Api {
         let term = self.leading()?;
         let arrived = wall_ms();
         let report = request.into_inner();
+        match report.kind() {
+            ComponentKind::Sds => self.speaks_for_itself(Part::Sds, report.id)?,
+            ComponentKind::Sdc => self.speaks_for_itself(Part::Sdc, report.id)?,
+            kind @ (ComponentKind::Mdm | ComponentKind::Mgmt | ComponentKind::Unspecified) => {
+                self.registers_as_itself(kind, &report.name)?
+            }
+        }
         let component = self.look(|state| reporter(state, &report)).ok_or_else(|| {
             let what = format!("{}: it is not registered here; register first", report.name);
             status::status(Reason::NotFound, what)
@@ -142,6 +149,7 @@ async fn follow(
                 Ok(None) | Err(_) => return Ok(()),
             },
         };
+        api.speaks_for_itself(Part::Sds, beat.sds_id)?;
         let (counted, beat_sent_ms) = (LogTime(beat.log_time_ms), beat.sent_ms);
         let heard = parse(beat)?;
         let revision = api.feed().newest();

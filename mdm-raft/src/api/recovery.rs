@@ -5,7 +5,7 @@ use pflex_common::certificate::Part;
 use pflex_proto::{
     ids::{DeviceId, PgId, PgIndex, SdsId},
     pb::{
-        FreezePgRequest, FrozenPg, Pg as PgMessage, PromotePgReply, PromotePgRequest, RefuseDeviceReply,
+        ComponentKind, FreezePgRequest, FrozenPg, Pg as PgMessage, PromotePgReply, PromotePgRequest, RefuseDeviceReply,
         RefuseDeviceRequest, ReportGroupsReply, ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest,
         UnfreezePgRequest, recovery_server::Recovery,
     },
@@ -26,6 +26,7 @@ impl Recovery for Api {
         request: Request<ReportGroupsRequest>,
     ) -> Result<Response<ReportGroupsReply>, Status> {
         let request = request.into_inner();
+        self.registers_as_itself(ComponentKind::Sds, &request.sds)?;
         let body = Body::ReportGroups(proto::ReportGroups {
             sds: request.sds,
             process_id: request.process_id,

@@ -9,8 +9,10 @@ use pflex_proto::{
     bearer::{self, Bearer},
     ids::{ClusterId, MdmId, StoreUuid},
     pb::{
-        Addresses, ComponentKind, CreateLoginCodeRequest, EncryptRequest, Encryption, EncryptionWish, FollowRequest,
-        JoinRequest, joining_server::Joining as _, users_server::Users as _,
+        Addresses, Beat, ComponentKind, CreateLoginCodeRequest, EncryptRequest, Encryption, EncryptionWish,
+        FollowRequest, HealthReport, JoinRequest, LoginRequest, ReportGroupsRequest, joining_server::Joining as _,
+        liveness_client::LivenessClient, liveness_server::LivenessServer, recovery_server::Recovery as _,
+        users_server::Users as _,
     },
     status::{self, Reason},
 };
@@ -80,13 +82,18 @@ impl Secured {
         assert_eq!(outcome.error(), None);
     }
 
-    /// What becomes of a request for `path` by who shows a certificate for this.
-    fn admits(&self, part: Part, id: u64, path: &str) -> Result<Caller, Status> {
+    /// The other end of a connection that shows a certificate for this process.
+    fn peer(&self, part: Part, id: u64) -> Peer {
         let key = PublicKey::of(&public_key()).unwrap();
         let chain = self.signer.sign(&key, Member { cluster: CLUSTER, part, id }, &[], now()).unwrap();
         let certificate = CertificateDer::from_pem_slice(chain.as_bytes()).unwrap();
+        Peer::new(None, None).certified(Some(&certificate))
+    }
+
+    /// What becomes of a request for `path` by who shows a certificate for this.
+    fn admits(&self, part: Part, id: u64, path: &str) -> Result<Caller, Status> {
         let mut extensions = Extensions::new();
-        extensions.insert(Peer::new(None, None).certified(Some(&certificate)));
+        extensions.insert(self.peer(part, id));
         self.api.admit(path, &HeaderMap::new(), &extensions)
     }
 
@@ -199,4 +206,53 @@ async fn certificates_without_a_token_are_given_only_while_access_is_open_and_so
     for nobody in ["mdm2", "mdm", "sds1", ""] {
         assert_eq!(reason(follows(nobody, public_key()).await), Some(Reason::NotFound), "{nobody}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_neither_beats_nor_reports_for_another_process() {
+    let cluster = Secured::start().await;
+    for name in ["sds1", "sds2"] {
+        let (name, domain) = (name.to_owned(), "default".to_owned());
+        cluster.does(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
+    }
+    let mut liveness = LivenessClient::new(LivenessServer::new(cluster.api.clone()));
+    let as_sds1 = cluster.admits(Part::Sds, 1, "/pflex.v1.Liveness/Beats").unwrap().scope(async {
+        let beat = Beat { sds_id: 2, process_id: vec![2; 16], ..Beat::default() };
+        let mut answers = liveness.beats(tokio_stream::once(beat)).await.unwrap().into_inner();
+        let mut refusals = vec![answers.message().await.unwrap_err()];
+        for (kind, id, name) in
+            [(ComponentKind::Sds, 2, "sds2"), (ComponentKind::Sdc, 1, "sdc1"), (ComponentKind::Mdm, 1, "mdm1")]
+        {
+            let report = HealthReport {
+                kind: kind.into(),
+                id,
+                name: name.into(),
+                process_id: vec![2; 16],
+                ..Default::default()
+            };
+            refusals.push(liveness.report(report).await.unwrap_err());
+        }
+        let groups = ReportGroupsRequest { sds: "sds2".into(), ..Default::default() };
+        refusals.push(cluster.api.report_groups(Request::new(groups)).await.unwrap_err());
+        refusals
+    });
+    for refusal in as_sds1.await {
+        assert_eq!(status::reason(&refusal), Some(Reason::NotAllowed), "{refusal}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_gains_no_guesses_by_sending_them_together_or_by_naming_other_addresses() {
+    const GUESSES: usize = 12;
+    let cluster = Secured::start().await;
+    let guesses = (0..GUESSES).map(|n| {
+        let (user, password, address) = ("admin".into(), format!("guess number {n}"), format!("192.0.2.{n}"));
+        let mut request = Request::new(LoginRequest { user, password, address, code: String::new() });
+        request.extensions_mut().insert(cluster.peer(Part::Sdc, 1));
+        cluster.api.login(request)
+    });
+    let answers = futures::future::join_all(guesses).await;
+    let put_off =
+        answers.into_iter().filter_map(Result::err).filter(|refusal| refusal.message().contains("too many wrong"));
+    assert_ne!(put_off.count(), 0, "all {GUESSES} guesses were judged");
 }

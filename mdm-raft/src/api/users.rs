@@ -32,23 +32,29 @@ impl Users for Api {
     async fn login(&self, request: Request<pb::LoginRequest>) -> Result<Response<pb::LoginReply>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
         let pb::LoginRequest { user, password, code, address } = request.into_inner();
-        let told = address.parse().ok().filter(|_| peer.as_ref().is_some_and(Peer::is_of_the_cluster));
+        let told = address.parse().ok().filter(|_| peer.as_ref().is_some_and(Peer::may_be_a_console));
         let address: Option<IpAddr> = told.or_else(|| peer.as_ref().and_then(Peer::address));
         let from = address.map_or_else(|| "nowhere".to_owned(), |address| address.to_string());
         // Only the leader knows who guessed, and opens logins.
         self.leading()?;
         let (known, code_id) = if code.is_empty() {
-            let wait = self.guesses().wait(&user, address, Instant::now());
-            if !wait.is_zero() {
+            let may_try = || {
+                let wait = self.guesses().wait(&user, address, Instant::now());
+                if wait.is_zero() {
+                    return Ok(());
+                }
                 let what = format!("too many wrong passwords; the next one is taken in {} s", wait.as_secs() + 1);
-                return Err(status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
-            }
+                Err(status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
+            };
+            may_try()?;
             let found = self.look(|state| {
                 let user = state.user_by_name(&user)?;
                 Some((user.clone(), state.password_of(user.id)?.to_owned()))
             });
             let (found, stored) = found.unzip();
             let right = passwords::verify(password, stored).await?;
+            // Guesses that were sent together all passed the first check.
+            may_try()?;
             let Some(found) = found.filter(|found| right && !found.disabled) else {
                 self.guesses().wrong(&user, address, Instant::now());
                 let who = format!("{} from {from}", pflex_common::registration::quoted(&user));
