@@ -29,6 +29,7 @@ tool flock util-linux
 libclang
 if [ "${1:-all}" != build ]; then
   tool jq jq
+  tool curl curl
   tool fio fio
   tool mke2fs e2fsprogs
   tool mkfs.xfs xfsprogs

@@ -117,6 +117,8 @@ for host in 2 3; do
 done
 voters() { [ "$("$pflex" cluster status | grep -c '"role": "\(leader\|follower\)"')" = 3 ]; }
 until_so voters
+"$pflex" mgmt --join "$(token mgmt)" --data-dir mgmt1 2>mgmt1.log &
+console=$!
 for host in 1 2; do
 	invitation=$(token sds)
 	"$pflex" sds --join "$invitation" --data-dir sds$host --address 10.99.0.$host --device disk$host --device-size 1GiB 2>sds$host.log &
@@ -176,6 +178,18 @@ until_so "$pflex" status --check
 "$pflex" sdc --join "$(token sdc)" --data-dir sdc2 --address 10.99.0.2 --set nbd=127.0.0.1:8006 2>sdc2.log &
 active() { "$pflex" sdc show sdc2 -o json | grep -q ACTIVE; }
 until_so active
+
+# A console reads the cluster by its own certificate, follows the authority, and is a stranger once its token is deleted.
+console_reads() { curl -s http://127.0.0.1:5000/health | tee health.log | grep -q 'an MDM leader answers'; }
+until_so console_reads
+kill $console; wait $console || true
+"$pflex" mgmt --config mgmt1/mgmt.toml 2>>mgmt1.log &
+trusts_both() { [ "$(grep -c 'BEGIN CERTIFICATE' mgmt1/tls/ca-cert.pem)" = 2 ]; }
+until_so trusts_both
+until_so console_reads
+"$pflex" cluster join-token delete --yes "$("$pflex" cluster join-token list -o json | jq '.[] | select(.name == "mgmt1").id')"
+console_is_blind() { ! console_reads; }
+until_so console_is_blind
 
 # A capture has neither data nor secrets, and would have them if they could be heard.
 heard() { LC_ALL=C grep -aqF -- "$1" "$2"; }
@@ -364,7 +378,7 @@ fn three_hosts_with_certificates_become_a_cluster_that_takes_nothing_in_plain_te
 #[test]
 fn three_hosts_become_a_cluster_by_init_and_tokens_and_nobody_else_gets_in() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = ["mdm1", "mdm2", "sds1", "sds2", "sdc1", "thief"];
+    let logs = ["mdm1", "mdm2", "sds1", "sds2", "sdc1", "mgmt1", "health", "thief"];
     let Some(said) = told(JOINING, dir.path(), &logs) else { return };
     assert!(said.contains("joined and well"), "{said}");
 }

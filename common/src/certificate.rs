@@ -21,6 +21,8 @@ pub enum Part {
     Sds,
     /// Serves volumes.
     Sdc,
+    /// Shows the cluster to people. Its number is that of the token with which it joined.
+    Mgmt,
 }
 
 impl Part {
@@ -30,6 +32,7 @@ impl Part {
             Self::Mdm => 1,
             Self::Sds => 2,
             Self::Sdc => 3,
+            Self::Mgmt => 4,
         }
     }
 
@@ -39,6 +42,7 @@ impl Part {
             1 => Some(Self::Mdm),
             2 => Some(Self::Sds),
             3 => Some(Self::Sdc),
+            4 => Some(Self::Mgmt),
             _ => None,
         }
     }
@@ -49,6 +53,7 @@ impl Part {
             Self::Mdm => "mdm",
             Self::Sds => "sds",
             Self::Sdc => "sdc",
+            Self::Mgmt => "mgmt",
         }
     }
 }
@@ -61,14 +66,14 @@ impl fmt::Display for Part {
 
 /// Text that names no part of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("`{0}` is none of mdm, sds, sdc")]
+#[error("`{0}` is none of mdm, sds, sdc, mgmt")]
 pub struct ParsePartError(String);
 
 impl FromStr for Part {
     type Err = ParsePartError;
 
     fn from_str(text: &str) -> Result<Self, ParsePartError> {
-        let parts = [Self::Mdm, Self::Sds, Self::Sdc];
+        let parts = [Self::Mdm, Self::Sds, Self::Sdc, Self::Mgmt];
         parts.into_iter().find(|part| part.word() == text).ok_or_else(|| ParsePartError(text.to_owned()))
     }
 }
@@ -120,6 +125,13 @@ impl Member {
     }
 }
 
+/// Whether a certificate names a process in a way that this build cannot read, such as with a newer role. It must not pass for a
+/// certificate without a name, whose holder may do everything.
+pub(crate) fn names_unknown_member(certificate: &CertificateDer<'_>) -> bool {
+    let is_named = |parsed: EndEntityCert<'_>| parsed.valid_uri_names().any(|name| name.starts_with(SCHEME));
+    Member::of(certificate).is_none() && EndEntityCert::try_from(certificate).is_ok_and(is_named)
+}
+
 /// By what a certificate is known, from its PEM; none: it is none.
 pub fn fingerprint(pem: &str) -> Option<Fingerprint> {
     CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|certificate| Fingerprint::of(&certificate))
@@ -128,6 +140,18 @@ pub fn fingerprint(pem: &str) -> Option<Fingerprint> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_certificate_with_an_unknown_role_is_not_one_without_a_name() {
+        let is_unknown = |uri: &str| {
+            let mut params = rcgen::CertificateParams::default();
+            params.subject_alt_names = vec![rcgen::SanType::URI(uri.try_into().unwrap())];
+            names_unknown_member(params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der())
+        };
+        assert!(is_unknown("pflex://00000000-0000-0000-0000-000000000007/newer/3"));
+        assert!(!is_unknown("pflex://00000000-0000-0000-0000-000000000007/mgmt/3"));
+        assert!(!is_unknown("spiffe://example.org/storage"));
+    }
 
     #[test]
     fn a_member_is_read_as_it_was_written_and_nothing_else_is_one() {

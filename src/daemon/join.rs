@@ -1,4 +1,4 @@
-//! `pflex mdm|sds|sdc --join TOKEN@HOST:PORT`: the first start of a process that comes to a cluster with nothing but a token.
+//! `pflex mdm|sds|sdc|mgmt --join TOKEN@HOST:PORT`: the first start of a process that comes to a cluster with nothing but a token.
 //!
 //! It makes its key, shows the token to an MDM that the token's authority has signed for, and writes what it gets into its data
 //! directory: certificates, and a configuration as one would write it by hand. From then on it is a daemon as any other, with
@@ -198,6 +198,11 @@ impl Joining<'_> {
                 }
                 table.insert("device".into(), Value::Array(devices.written()?));
             }
+            // It listens on the loopback until its configuration says otherwise.
+            Part::Mgmt => {
+                table.insert("name".into(), text(&reply.name));
+                table.insert("mdm".into(), mdm);
+            }
             Part::Sdc => {
                 table.insert("name".into(), text(&reply.name));
                 table.insert("mdm".into(), mdm);
@@ -264,5 +269,6 @@ const fn kind(part: Part) -> ComponentKind {
         Part::Mdm => ComponentKind::Mdm,
         Part::Sds => ComponentKind::Sds,
         Part::Sdc => ComponentKind::Sdc,
+        Part::Mgmt => ComponentKind::Mgmt,
     }
 }

@@ -99,11 +99,14 @@ pub(crate) struct MdmArgs {
 pub(crate) struct MgmtArgs {
     #[command(flatten)]
     daemon: DaemonArgs,
+    #[command(flatten)]
+    join: JoinArgs,
 }
 
 pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
-    let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args.daemon, None)?;
-    let _running = start(&args.daemon, &settings)?;
+    let args = join::settle(Part::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
+    let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args, None)?;
+    let _running = start(&args, &settings)?;
     let file: pflex_mgmt::ConfigFile = settings.parse()?;
     let name = file.name.clone();
     let config = file.validate().map_err(|error| settings.refuse(error))?;

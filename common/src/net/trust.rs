@@ -29,7 +29,7 @@ use rustls::{
     version::TLS13,
 };
 
-use crate::certificate::{Member, Part};
+use crate::certificate::{Member, Part, names_unknown_member};
 
 /// Who must be at the other end. Whoever shows a certificate without a [`Member`] is known by its address instead.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -296,6 +296,7 @@ impl ClientCertVerifier for Clients {
         let verified = clients.verify_client_cert(certificate, between, now)?;
         match Member::of(certificate) {
             Some(member) if !self.trust.is_ours(&member) => Err(refuse(member, Expected::ANYONE)),
+            None if names_unknown_member(certificate) => Err(CertificateError::InvalidPurpose.into()),
             Some(_) | None => Ok(verified),
         }
     }
@@ -327,6 +328,7 @@ impl ServerCertVerifier for Servers {
                 return Err(refuse(member, self.expected));
             }
             Some(_) => {}
+            None if names_unknown_member(certificate) => return Err(CertificateError::InvalidPurpose.into()),
             None => verify_server_name(&parsed, address)?,
         }
         Ok(ServerCertVerified::assertion())

@@ -201,7 +201,7 @@ impl Api {
         let role = match member.part {
             // One that joined with a token asks to be taken in, and until then for nothing else.
             Part::Mdm if path.ends_with("Cluster/AddNode") || is_member() => Role::Admin,
-            Part::Mdm | Part::Sds | Part::Sdc => Role::Monitor,
+            Part::Mdm | Part::Sds | Part::Sdc | Part::Mgmt => Role::Monitor,
         };
         Some(Who::Process { member: *member, name: format!("{} {name}", member.part), role })
     }

@@ -146,11 +146,11 @@ impl Api {
             }
             Some(Part::Sds) => Some(state.sds_registering_as(name)?.id.get().into()),
             Some(Part::Sdc) => Some(state.sdc_registering_as(name)?.id.get().into()),
-            None => None,
+            Some(Part::Mgmt) | None => None,
         });
         match (part(kind), id) {
             (Some(part), Some(id)) => Ok(Process::Member(part, id)),
-            (None, _) if kind == ComponentKind::Mgmt && pflex_common::registration::is_legal_name(name) => {
+            (Some(Part::Mgmt), _) if pflex_common::registration::is_legal_name(name) => {
                 Ok(Process::Console(name.to_owned()))
             }
             (Some(_) | None, _) => Err(error::not_found("process", &pflex_common::registration::quoted(name))),

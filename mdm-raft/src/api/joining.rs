@@ -39,6 +39,9 @@ impl Joining for Api {
         request: Request<pb::CreateJoinTokenRequest>,
     ) -> Result<Response<pb::CreateJoinTokenReply>, Status> {
         let request = request.into_inner();
+        if request.kind() == ComponentKind::Mgmt {
+            self.read(false, servers_know_consoles).await?.1?;
+        }
         let secret = self.repeatable(request.request, "join token")?;
         // Both enums number the kinds alike; the state refuses what cannot join.
         let body = Body::CreateJoinToken(proto::CreateJoinToken {
@@ -102,7 +105,7 @@ impl Joining for Api {
         let from = Caller::of_request().from;
         let refused = |what: String| self.refuse(&from, status::status(Reason::NotAllowed, what));
         let invalid = |what: &str| status::status(Reason::Invalid, what);
-        let part = part(request.kind()).ok_or_else(|| invalid("only an mdm, an sds or an sdc can join"))?;
+        let part = part(request.kind()).ok_or_else(|| invalid("only an mdm, an sds, an sdc or an mgmt can join"))?;
         let key = PublicKey::of(&request.public_key).ok_or_else(|| invalid("the public key is no point of P-256"))?;
         let secret: Bearer =
             request.token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
@@ -238,8 +241,11 @@ impl Api {
                 let id = state.sdc_registering_as(name).map(|sdc| u64::from(sdc.id.get()));
                 member.part == Part::Sdc && id.is_none_or(|id| id == member.id)
             }
-            // A console has the certificate of the MDM beside it.
-            (None, _) => member.part == Part::Mdm,
+            (Some(Part::Mgmt), _) if member.part == Part::Mgmt => {
+                state.part_name(Part::Mgmt, member.id).as_deref() == Some(name)
+            }
+            // A console may have the certificate of the MDM beside it.
+            (Some(Part::Mgmt) | None, _) => member.part == Part::Mdm,
         });
         if is_itself {
             return Ok(());
@@ -324,6 +330,17 @@ impl Api {
     }
 }
 
+/// A server of an older build cannot read the role in a console's certificate, and would accept its holder as another server. That
+/// role came with the same release as layers.
+fn servers_know_consoles(state: &State) -> Result<(), Status> {
+    let older = state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|known| !known.follows_layers));
+    older.map_or(Ok(()), |sds| {
+        let what =
+            format!("sds {} runs a build that does not know certificates of consoles; upgrade it first", sds.name);
+        Err(status::status(Reason::Precondition, what))
+    })
+}
+
 fn now() -> OffsetDateTime {
     let seconds = i64::try_from(wall_ms() / 1_000).unwrap_or_default();
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
@@ -339,7 +356,8 @@ pub(super) const fn part(kind: ComponentKind) -> Option<Part> {
         ComponentKind::Mdm => Some(Part::Mdm),
         ComponentKind::Sds => Some(Part::Sds),
         ComponentKind::Sdc => Some(Part::Sdc),
-        ComponentKind::Mgmt | ComponentKind::Unspecified => None,
+        ComponentKind::Mgmt => Some(Part::Mgmt),
+        ComponentKind::Unspecified => None,
     }
 }
 
@@ -348,5 +366,6 @@ pub(super) const fn kind(part: Part) -> ComponentKind {
         Part::Mdm => ComponentKind::Mdm,
         Part::Sds => ComponentKind::Sds,
         Part::Sdc => ComponentKind::Sdc,
+        Part::Mgmt => ComponentKind::Mgmt,
     }
 }

@@ -255,4 +255,6 @@ async fn a_client_gains_no_guesses_by_sending_them_together_or_by_naming_other_a
     let put_off =
         answers.into_iter().filter_map(Result::err).filter(|refusal| refusal.message().contains("too many wrong"));
     assert_ne!(put_off.count(), 0, "all {GUESSES} guesses were judged");
+    let names_addresses = [Part::Sds, Part::Sdc, Part::Mgmt].map(|part| cluster.peer(part, 1).may_be_a_console());
+    assert_eq!(names_addresses, [false, false, true]);
 }

@@ -52,6 +52,11 @@ impl Body {
             | Self::CloseAccess(_)
             | Self::NoteRefusals(_) => 5,
             Self::BootstrapCluster(bootstrap) if bootstrap.founding.is_some() => 6,
+            Self::CreateJoinToken(proto::CreateJoinToken { part, .. }) | Self::Join(proto::Join { part, .. })
+                if *part == proto::Part::Mgmt as i32 =>
+            {
+                8
+            }
             Self::MakeAuthority(_)
             | Self::DropAuthority(_)
             | Self::CreateJoinToken(_)

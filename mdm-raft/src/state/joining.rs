@@ -72,6 +72,7 @@ impl State {
             Part::Mdm => Some(format!("mdm{id}")).filter(|_| !self.is_removed_mdm(MdmId(id))),
             Part::Sds => self.sds.get(SdsId(short?)).map(|sds| sds.name.clone()),
             Part::Sdc => self.sdcs.get(SdcId(short?)).map(|sdc| sdc.name.clone()),
+            Part::Mgmt => self.join_tokens.get(JoinTokenId(id))?.console().map(str::to_owned),
         }
     }
 

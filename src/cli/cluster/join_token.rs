@@ -34,6 +34,8 @@ pub(in crate::cli) enum RoleArg {
     Sds,
     /// Serves volumes.
     Sdc,
+    /// Is a console.
+    Mgmt,
 }
 
 impl fmt::Display for RoleArg {
@@ -42,6 +44,7 @@ impl fmt::Display for RoleArg {
             Self::Mdm => "mdm",
             Self::Sds => "sds",
             Self::Sdc => "sdc",
+            Self::Mgmt => "mgmt",
         })
     }
 }
@@ -52,6 +55,7 @@ impl RoleArg {
             Self::Mdm => ComponentKind::Mdm,
             Self::Sds => ComponentKind::Sds,
             Self::Sdc => ComponentKind::Sdc,
+            Self::Mgmt => ComponentKind::Mgmt,
         }
     }
 }
@@ -69,7 +73,7 @@ pub(in crate::cli) enum Verb {
         /// How long it is good, like 30m or 2d.
         #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "1h")]
         ttl: Duration,
-        /// The name that an SDS or SDC gets [default: the next free one]. One that exists gets new certificates.
+        /// The name that an SDS, SDC or console gets [default: the next free one]. One that exists gets new certificates.
         #[arg(long)]
         name: Option<String>,
         /// The protection domain of an SDS [default: the only one].
@@ -88,7 +92,7 @@ pub(in crate::cli) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Remove a token: from now on nobody joins with it.
+    /// Remove a token: from now on nobody joins with it, and a console that did is refused.
     #[command(after_help = "Example:\n  pflex cluster join-token delete 17 --yes")]
     Delete {
         /// Its number, as `list` shows it.
@@ -152,10 +156,10 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, tool: &Tool) 
     let certificates = Certificates::at(dir.to_owned());
     let public_key = certificates.own_key()?.public_key_raw().to_vec();
     let (kind, name) = (role.kind().into(), name.to_owned());
-    // It must be there: a slip of the pen must not make another one.
+    // It must be there: a slip of the pen must not make another one. Consoles are not in the topology.
     let request = TopologyRequest { stale: false };
     let known = ask!(session, &what, Freshness::Linearizable, DiscoveryClient.topology(request))?.components;
-    if !known.iter().any(|component| component.kind == kind && component.name == name) {
+    if role != RoleArg::Mgmt && !known.iter().any(|component| component.kind == kind && component.name == name) {
         return Err(Failure::new(Exit::NotFound, format!("{what}: the cluster has no {role} of this name")));
     }
     let request = CreateJoinTokenRequest { kind, name, valid_ms: MOMENT_MS, ..CreateJoinTokenRequest::default() };

@@ -145,7 +145,7 @@ impl State {
                 })?;
                 name.to_owned()
             }
-            (Part::Sds | Part::Sdc, name) => validate::name(part.word(), name)?,
+            (Part::Sds | Part::Sdc | Part::Mgmt, name) => validate::name(part.word(), name)?,
         };
         if part != Part::Sds && !(create.domain.is_empty() && create.fault_set.is_empty()) {
             return Err(validate::invalid("join token", "only an sds is in a domain and a fault set"));
@@ -164,8 +164,8 @@ impl State {
             let what = "the cluster has no authority of its own, whose certificates they would get";
             return Err(Refusal::new(ErrorCode::Precondition, "join tokens", what));
         }
-        let over: Vec<JoinTokenId> =
-            self.join_tokens.values().filter(|token| token.until <= context.log_time).map(|token| token.id).collect();
+        let is_over = |token: &&JoinToken| token.until <= context.log_time && token.console().is_none();
+        let over: Vec<JoinTokenId> = self.join_tokens.values().filter(is_over).map(|token| token.id).collect();
         if self.join_tokens.len() - over.len() >= MAX_JOIN_TOKENS {
             return Err(validate::limit("join token", MAX_JOIN_TOKENS, "join tokens"));
         }
@@ -216,7 +216,7 @@ impl State {
         }
         let joiner = Joiner { token: (JoinTokenId(join.token), hash(&join.hash)?), part, public_key: &join.public_key };
         let token = self.lets_join(joiner, context.log_time);
-        let token = token.map_err(|flaw| Refusal::new(ErrorCode::Precondition, "join", flaw.to_string()))?.clone();
+        let mut token = token.map_err(|flaw| Refusal::new(ErrorCode::Precondition, "join", flaw.to_string()))?.clone();
         if let Some(used) = &token.used {
             return created(used.id, true);
         }
@@ -226,6 +226,7 @@ impl State {
             }
             Part::Mdm => self.joins_as_mdm(join)?,
             Part::Sds | Part::Sdc => self.joins_as_component(&token, join)?,
+            Part::Mgmt => self.joins_as_console(&mut token),
         };
         let used = Some(JoinUse { public_key: join.public_key.clone(), id });
         self.join_tokens.put(JoinToken { used, ..token });
@@ -288,11 +289,26 @@ impl State {
         }
     }
 
+    /// A console whose token names an existing one takes its place, and the certificate of that one is void.
+    fn joins_as_console(&mut self, token: &mut JoinToken) -> u64 {
+        if token.name.is_empty() {
+            token.name = self.free_name(Part::Mgmt);
+        } else if let Some(replaced) = self.console_named(&token.name) {
+            self.join_tokens.remove(replaced);
+        }
+        token.id.0
+    }
+
+    fn console_named(&self, name: &str) -> Option<JoinTokenId> {
+        self.join_tokens.values().find(|token| token.console() == Some(name)).map(|token| token.id)
+    }
+
     /// `sds1`, or the next one that nobody has or had.
     fn free_name(&self, part: Part) -> String {
         let is_free = |name: &String| match part {
             Part::Sds => self.sds_by_name(name).is_none() && self.sds_formerly(name).is_none(),
             Part::Sdc | Part::Mdm => self.sdc_by_name(name).is_none() && self.sdc_formerly(name).is_none(),
+            Part::Mgmt => self.console_named(name).is_none(),
         };
         let names = (1_u64..).map(|n| format!("{part}{n}"));
         names.into_iter().find(is_free).expect("there are more numbers than components")
@@ -315,7 +331,7 @@ impl FromLog for Part {
 }
 
 fn part(object: &str, part: proto::Part) -> Result<Part, Refusal> {
-    Part::from_log(part).ok_or_else(|| validate::invalid(object, "it is for an mdm, an sds or an sdc"))
+    Part::from_log(part).ok_or_else(|| validate::invalid(object, "it is for an mdm, an sds, an sdc or an mgmt"))
 }
 
 fn hash(bytes: &[u8]) -> Result<TokenHash, Refusal> {

@@ -68,6 +68,14 @@ pub struct JoinToken {
     pub used: Option<JoinUse>,
 }
 
+impl JoinToken {
+    /// The name of the console that joined with this token. The cluster keeps nothing else of a console, so such a token stays
+    /// until it is deleted, which revokes the console's certificate.
+    pub fn console(&self) -> Option<&str> {
+        (self.part == Part::Mgmt && self.used.is_some()).then_some(self.name.as_str())
+    }
+}
+
 /// How a token was used.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinUse {

@@ -8,7 +8,7 @@ use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
         JoinFlaw, Joiner, State, Table,
-        limits::{AUTHORITY_OVERLAP_MS, MAX_AUTHORITIES, MAX_JOIN_TOKEN_MS},
+        limits::{AUTHORITY_OVERLAP_MS, MAX_AUTHORITIES, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS},
         model::{JoinTokenId, TokenHash},
     },
 };
@@ -221,4 +221,27 @@ fn no_backup_has_the_authoritys_key_or_a_join_token() {
     assert!(restored.signs().is_none() && restored.authorities().next().is_some());
     assert_eq!(restored.all_join_tokens().count(), 0);
     assert!(!backup::is_kept(Table::AuthorityKeys) && !backup::is_kept(Table::JoinTokens));
+}
+
+#[test]
+fn a_console_is_known_until_its_token_is_deleted_or_another_takes_its_name() {
+    let mut world = founded();
+    let joins = |world: &mut World, name: &str, key| {
+        let token = world.token(proto::Part::Mgmt, name);
+        world.joins(token, proto::Part::Mgmt, "", key).0
+    };
+    let (first, second) = (joins(&mut world, "", 1), joins(&mut world, "", 2));
+    // Tokens that are over make room for new ones, but not those of consoles.
+    for _ in 0..MAX_JOIN_TOKENS {
+        world.now += HOUR;
+        world.token(proto::Part::Sdc, "");
+    }
+    assert_eq!(world.state.part_name(Part::Mgmt, first).as_deref(), Some("mgmt1"));
+    assert_eq!(world.state.part_name(Part::Mgmt, second).as_deref(), Some("mgmt2"));
+    assert_eq!(world.reloaded(), world.state);
+
+    let (successor, unused) = (joins(&mut world, "mgmt1", 3), world.token(proto::Part::Mgmt, "mgmt3"));
+    world.ok(Body::DeleteJoinToken(proto::DeleteJoinToken { id: second }));
+    let names = [first, second, unused, successor].map(|id| world.state.part_name(Part::Mgmt, id));
+    assert_eq!(names, [None, None, None, Some("mgmt1".to_owned())]);
 }
