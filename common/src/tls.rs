@@ -1,7 +1,7 @@
 //! TLS from files: a directory with PEM files under the names that qemu, libnbd and nbdkit use for theirs.
 //!
 //! `ca-cert.pem` signs everybody, `server-cert.pem` (with what is between it and the authority) and `server-key.pem` are the
-//! server's own. TLS 1.3 only. Files are read once, at the start of the process: a new certificate takes a restart.
+//! server's own. Files are read once, at the start of the process: a new certificate takes a restart.
 
 use std::{
     path::{Path, PathBuf},
@@ -13,7 +13,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem, pem::PemObject as _},
     server::WebPkiClientVerifier,
     sign::CertifiedKey,
-    version::TLS13,
+    version::{TLS12, TLS13},
 };
 
 /// Who signs.
@@ -80,7 +80,8 @@ pub enum Clients {
     Anyone,
 }
 
-/// What a server needs to speak TLS, from the files in `dir`.
+/// What a server needs to speak TLS with programs outside the cluster, from the files in `dir`. It accepts TLS 1.2 beside 1.3,
+/// as the NBD protocol demands of servers.
 ///
 /// # Errors
 /// [`TlsError`]; names the file.
@@ -90,7 +91,7 @@ pub fn server(dir: &Path, clients: Clients) -> Result<Arc<ServerConfig>, TlsErro
     let key = PrivateKeyDer::from_pem_file(&path).map_err(|source| TlsError::File { path, source })?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let wrong_pair = |source| TlsError::Pair { dir: dir.to_owned(), source };
-    let versions = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13]);
+    let versions = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13, &TLS12]);
     let builder = versions.map_err(wrong_pair)?;
     let builder = match clients {
         Clients::Anyone => builder.with_no_client_auth(),

@@ -114,3 +114,20 @@ async fn without_verification_any_client_is_served_over_tls_alone() {
     let (port, _server) = start(&server, Clients::Verified).await;
     assert!(run("nbdinfo", &[&uri(port, &client)]).await.is_err(), "it has no certificate");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_1_2_is_accepted_beside_1_3_and_nothing_older() {
+    let dir = tempfile::tempdir().unwrap();
+    let (server, client) = (dir.path().join("server"), dir.path().join("client"));
+    let authority = Authority::new();
+    authority.sign(&server, "server");
+    authority.sign(&client, "client");
+    let (port, _server) = start(&server, Clients::Verified).await;
+    let image = format!("driver=nbd,host=localhost,port={port},export=demo,tls-creds=tls0");
+    for (version, is_accepted) in [("1.3", true), ("1.2", true), ("1.1", false)] {
+        let only = format!("priority=NORMAL:-VERS-ALL:+VERS-TLS{version}");
+        let tls = format!("tls-creds-x509,id=tls0,endpoint=client,{only},dir={}", client.display());
+        let opened = run("qemu-img", &["info", "--object", &tls, "--image-opts", &image]).await;
+        assert_eq!(opened.is_ok(), is_accepted, "TLS {version}: {opened:?}");
+    }
+}

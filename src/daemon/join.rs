@@ -206,6 +206,7 @@ impl Joining<'_> {
             Part::Sdc => {
                 table.insert("name".into(), text(&reply.name));
                 table.insert("mdm".into(), mdm);
+                table.insert("nbd_require_tls".into(), Value::Boolean(true));
                 for (plane, port) in [("control", 8_003), ("management", 8_004)] {
                     table.insert(plane.into(), at(port));
                 }

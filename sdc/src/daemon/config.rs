@@ -29,6 +29,10 @@ pub struct ConfigFile {
     /// TLS on the TCP port; none by default, and then anybody who reaches it is served in plain text.
     #[serde(default)]
     pub nbd_tls: Option<NbdTls>,
+    /// Whether the TCP port may listen beyond the loopback only with `nbd_tls`. Joining writes it. It is off where a configuration
+    /// does not mention it, because those of earlier releases must go on working.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub nbd_require_tls: bool,
     /// A file with the key of the clients, which wraps the keys of encrypted volumes. Without it those are not served.
     #[serde(default)]
     pub volume_key_file: Option<PathBuf>,
@@ -171,6 +175,11 @@ pub enum ConfigError {
     /// A path that no socket can have.
     #[error("`nbd_socket` has {0} bytes; a unix socket's path has at most {MOST_SOCKET_PATH}")]
     SocketPath(usize),
+    /// Volumes for everybody who reaches the port.
+    #[error(
+        "`nbd_tls` is missing, and other hosts reach NBD at {0}; set it, or set `nbd_require_tls = false` on a network that you trust"
+    )]
+    NbdInPlainText(Endpoint),
 }
 
 impl ConfigFile {
@@ -205,7 +214,7 @@ impl ConfigFile {
             Written { told: self.control, listen: self.listen_control },
             Written { told: self.management, listen: self.listen_management },
         ]);
-        Ok(SdcConfig {
+        let config = SdcConfig {
             name: self.name,
             mdm: self.mdm,
             data_dir: self.data_dir,
@@ -220,7 +229,19 @@ impl ConfigFile {
             full_wait: Duration::from_secs(self.full_wait_s),
             data_threads: if self.data_threads == 0 { unasked } else { self.data_threads },
             busy_poll: Duration::from_micros(self.busy_poll_us),
-        })
+        };
+        if self.nbd_require_tls && config.serves_other_hosts_in_plain_text() {
+            return Err(ConfigError::NbdInPlainText(config.nbd.listen));
+        }
+        Ok(config)
+    }
+}
+
+impl SdcConfig {
+    pub(super) fn serves_other_hosts_in_plain_text(&self) -> bool {
+        self.nbd_tls.is_none()
+            && !self.nbd_own_user_only
+            && (self.nbd.listen.is_wildcard() || !self.nbd.listen.is_local())
     }
 }
 
@@ -237,6 +258,22 @@ mod tests {
         let config = file(serde_json::json!({"mdm": ["127.0.0.1:8001"], "data_dir": "/tmp/x"})).validate().unwrap();
         assert_eq!((config.name.as_str(), config.nbd.told.port(), config.io_deadline.as_secs()), ("sdc1", 8005, 120));
         assert!(config.data_threads >= 1);
+    }
+
+    #[test]
+    fn other_hosts_get_nbd_only_with_tls_where_that_is_required() {
+        let is_valid = |listen: &str, required: bool, tls: serde_json::Value| {
+            let json = serde_json::json!({
+                "mdm": ["h:1"], "data_dir": "x", "listen_nbd": listen, "nbd_require_tls": required, "nbd_tls": tls,
+            });
+            file(json).validate().is_ok()
+        };
+        for listen in ["0.0.0.0:8005", "[::]:8005", "192.0.2.1:8005"] {
+            assert!(!is_valid(listen, true, serde_json::Value::Null), "{listen}");
+            assert!(is_valid(listen, true, serde_json::json!({"certificates": "x"})), "{listen}");
+            assert!(is_valid(listen, false, serde_json::Value::Null), "{listen}");
+        }
+        assert!(is_valid("127.0.0.1:8005", true, serde_json::Value::Null));
     }
 
     #[test]

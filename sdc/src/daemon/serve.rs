@@ -46,6 +46,9 @@ pub(super) async fn serve(config: SdcConfig, shutdown: Shutdown) -> Result<(), S
         tls::server(certificates, if *verify_clients { Clients::Verified } else { Clients::Anyone })
     });
     let certificates = certificates.transpose()?;
+    if config.serves_other_hosts_in_plain_text() {
+        warn!(address = %config.nbd.listen, "NBD has no TLS: whoever reaches it can use the volumes; set `nbd_tls`");
+    }
     let key = config.volume_key_file.as_deref().map(ClientKey::load).transpose()?;
     let data = DataPlane::start(config.data_threads)?;
     let Ports { nbd, unix, management, control } = Ports::take(&config, &data).await?;

@@ -179,6 +179,7 @@ pub(crate) fn config(mdm: &Endpoint, dir: &std::path::Path) -> SdcConfig {
         nbd_socket: Some(dir.join("nbd.sock")),
         nbd_tls: None,
         nbd_own_user_only: false,
+        nbd_require_tls: false,
         volume_key_file: None,
         control: anywhere.clone(),
         management: anywhere,
