@@ -142,18 +142,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_with_an_unknown_role_is_not_one_without_a_name() {
-        let is_unknown = |uri: &str| {
-            let mut params = rcgen::CertificateParams::default();
-            params.subject_alt_names = vec![rcgen::SanType::URI(uri.try_into().unwrap())];
-            names_unknown_member(params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der())
-        };
-        assert!(is_unknown("pflex://00000000-0000-0000-0000-000000000007/newer/3"));
-        assert!(!is_unknown("pflex://00000000-0000-0000-0000-000000000007/mgmt/3"));
-        assert!(!is_unknown("spiffe://example.org/storage"));
-    }
-
-    #[test]
     fn a_member_is_read_as_it_was_written_and_nothing_else_is_one() {
         let member = Member { cluster: ClusterId(Uuid::from_u128(7)), part: Part::Sds, id: 3 };
         let text = member.to_string();

@@ -63,6 +63,12 @@ pub fn hash(secret: &[u8; SECRET_BYTES]) -> [u8; 32] {
     digest(&SHA256, secret).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
+impl Drop for Bearer {
+    fn drop(&mut self) {
+        zeroize::Zeroize::zeroize(&mut self.secret);
+    }
+}
+
 impl fmt::Debug for Bearer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Bearer({}, ..)", self.id)

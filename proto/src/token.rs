@@ -242,6 +242,12 @@ pub fn verify(signed: &[u8], secrets: &[Secret]) -> Result<(Token, TokenKey), To
 #[derive(Clone, PartialEq, Eq)]
 pub struct TokenKey([u8; KEY_SIZE]);
 
+impl Drop for TokenKey {
+    fn drop(&mut self) {
+        zeroize::Zeroize::zeroize(&mut self.0);
+    }
+}
+
 impl fmt::Debug for TokenKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TokenKey { .. }")

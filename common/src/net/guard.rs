@@ -22,7 +22,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
-    time::Sleep,
+    time::{Sleep, timeout_at},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::{codegen::tokio_stream, transport::server::Connected};
@@ -215,7 +215,7 @@ async fn decide(
     let guarded = match acceptor {
         Some(acceptor) => {
             let peer = guarded.peer.clone();
-            let secured = tokio::time::timeout(greeting, guarded.secured(&acceptor, refused.as_ref())).await.ok()??;
+            let secured = guarded.secured(&acceptor, greeting, refused.as_ref()).await?;
             if cluster_only && identity::is_required() && !secured.peer.is_of_the_cluster() {
                 tracing::warn!(peer = ?peer.address(), "a connection was refused: it shows no certificate of the cluster");
                 return None;
@@ -293,14 +293,14 @@ impl Guarded {
         if let Stream::Plain(stream) = &self.stream {
             stream.peek(&mut first).await.ok()?;
         }
-        if first[0] == TLS_HANDSHAKE { self.secured(&config.into(), None).await } else { Some(self) }
+        if first[0] == TLS_HANDSHAKE { self.secured(&config.into(), GREETING_TIME, None).await } else { Some(self) }
     }
 
     /// Makes the TLS handshake if the client begins one. Plain text from other hosts is refused once TLS is required.
-    async fn secured(self, acceptor: &TlsAcceptor, refused: Option<&Refused>) -> Option<Self> {
+    async fn secured(self, acceptor: &TlsAcceptor, within: Duration, refused: Option<&Refused>) -> Option<Self> {
         let Stream::Plain(stream) = self.stream else { return Some(self) };
-        let mut first = [0];
-        if stream.peek(&mut first).await.ok()? == 0 {
+        let (mut first, deadline) = ([0], tokio::time::Instant::now() + within);
+        if timeout_at(deadline, stream.peek(&mut first)).await.ok()?.ok()? == 0 {
             return None;
         }
         if first[0] != TLS_HANDSHAKE {
@@ -315,7 +315,8 @@ impl Guarded {
             }
             return Some(Self { stream: Stream::Plain(stream), ..self });
         }
-        match acceptor.accept(stream).await {
+        let stalled = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "it stopped half-way"));
+        match timeout_at(deadline, acceptor.accept(stream)).await.unwrap_or_else(stalled) {
             Ok(stream) => {
                 let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
                 let peer = self.peer.certified(shown);

@@ -336,3 +336,49 @@ impl ServerCertVerifier for Servers {
 
     signatures!();
 }
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd};
+
+    use super::*;
+
+    #[test]
+    fn both_ends_refuse_bad_certificates_with_the_reason() {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.der().clone()).unwrap();
+        let trust = Arc::new(Trust::new(None, roots).unwrap());
+        let verdicts = |certificate: rcgen::Certificate| {
+            let (address, now) = (ServerName::try_from("host").unwrap(), UnixTime::now());
+            let clients = Clients { trust: Arc::clone(&trust), mandatory: true };
+            let servers = Servers { trust: Arc::clone(&trust), expected: Expected::ANYONE };
+            [
+                clients.verify_client_cert(certificate.der(), &[], now).map(drop),
+                servers.verify_server_cert(certificate.der(), &[], &address, &[], now).map(drop),
+            ]
+        };
+        let of = |role: &str, from_year, until_year| {
+            let mut params = CertificateParams::new(["host".to_owned()]).unwrap();
+            let name = format!("pflex://00000000-0000-0000-0000-000000000007/{role}/3");
+            params.subject_alt_names.push(SanType::URI(name.try_into().unwrap()));
+            (params.not_before, params.not_after) = (date_time_ymd(from_year, 1, 1), date_time_ymd(until_year, 1, 1));
+            params
+        };
+        let key = KeyPair::generate().unwrap();
+        assert_eq!(verdicts(of("sds", 2000, 3000).signed_by(&key, &authority).unwrap()), [Ok(()), Ok(())]);
+        for (certificate, reason) in [
+            (of("sds", 2000, 2001).signed_by(&key, &authority), "expired"),
+            (of("sds", 2999, 3000).signed_by(&key, &authority), "not valid yet"),
+            (of("sds", 2000, 3000).self_signed(&key), "BadSignature"),
+            (of("newer", 2000, 3000).signed_by(&key, &authority), "InvalidPurpose"),
+        ] {
+            for verdict in verdicts(certificate.unwrap()) {
+                let said = verdict.unwrap_err().to_string();
+                assert!(said.contains(reason), "{reason}: {said}");
+            }
+        }
+    }
+}

@@ -38,15 +38,7 @@ impl Users for Api {
         // Only the leader knows who guessed, and opens logins.
         self.leading()?;
         let (known, code_id) = if code.is_empty() {
-            let may_try = || {
-                let wait = self.guesses().wait(&user, address, Instant::now());
-                if wait.is_zero() {
-                    return Ok(());
-                }
-                let what = format!("too many wrong passwords; the next one is taken in {} s", wait.as_secs() + 1);
-                Err(status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
-            };
-            may_try()?;
+            self.may_guess(&user, address)?;
             let found = self.look(|state| {
                 let user = state.user_by_name(&user)?;
                 Some((user.clone(), state.password_of(user.id)?.to_owned()))
@@ -54,7 +46,7 @@ impl Users for Api {
             let (found, stored) = found.unzip();
             let right = passwords::verify(password, stored).await?;
             // Guesses that were sent together all passed the first check.
-            may_try()?;
+            self.may_guess(&user, address)?;
             let Some(found) = found.filter(|found| right && !found.disabled) else {
                 self.guesses().wrong(&user, address, Instant::now());
                 let who = format!("{} from {from}", pflex_common::registration::quoted(&user));
@@ -198,6 +190,7 @@ impl Users for Api {
     }
 
     async fn change_user(&self, request: Request<pb::ChangeUserRequest>) -> Result<Response<pb::UserRow>, Status> {
+        let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let pb::ChangeUserRequest { request, name, password, role, disabled, old_password } = request.into_inner();
         let caller = Caller::of_request();
         let user = self.user_named(&name)?;
@@ -206,7 +199,11 @@ impl Users for Api {
                 self.takes_admin(&caller)?;
             }
             let stored = self.look(|state| state.password_of(user.id).map(ToOwned::to_owned));
-            if !passwords::verify(old_password, stored).await? {
+            let right = passwords::verify(old_password, stored).await?;
+            // A stolen login must not be a way to guess the password without a pause.
+            self.may_guess(&user.name, address)?;
+            if !right {
+                self.guesses().wrong(&user.name, address, Instant::now());
                 return Err(
                     self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, "wrong old password"))
                 );
@@ -294,6 +291,16 @@ impl Users for Api {
 }
 
 impl Api {
+    /// Refuses a password while the back-off of its user or address runs.
+    fn may_guess(&self, user: &str, address: Option<IpAddr>) -> Result<(), Status> {
+        let wait = self.guesses().wait(user, address, Instant::now());
+        if wait.is_zero() {
+            return Ok(());
+        }
+        let what = format!("too many wrong passwords; the next one is taken in {} s", wait.as_secs() + 1);
+        Err(status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
+    }
+
     /// Whom a token stands for that came in a request and not in its metadata.
     fn by_secret(
         &self,

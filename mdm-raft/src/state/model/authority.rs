@@ -35,6 +35,12 @@ pub struct AuthorityKey {
     pub key: Vec<u8>,
 }
 
+impl Drop for AuthorityKey {
+    fn drop(&mut self) {
+        zeroize::Zeroize::zeroize(&mut self.key);
+    }
+}
+
 impl fmt::Debug for AuthorityKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AuthorityKey").field("generation", &self.generation).finish_non_exhaustive()
