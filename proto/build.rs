@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/mdm.proto",
             "pflex/users.proto",
             "pflex/insight.proto",
+            "pflex/lists.proto",
             "pflex/joining.proto",
             "pflex/recovery.proto",
             "pflex/control.proto",

@@ -19,6 +19,7 @@ mod gate;
 mod guesses;
 mod insight;
 mod joining;
+mod lists;
 mod liveness;
 mod map;
 mod membership;
@@ -50,11 +51,11 @@ use pflex_common::telemetry::logs;
 use pflex_proto::{
     pb::{
         admin_server::AdminServer, cluster_server::ClusterServer, discovery_server::DiscoveryServer,
-        insight_server::InsightServer, joining_server::JoiningServer, liveness_server::LivenessServer,
-        placement_server::PlacementServer, properties_server::PropertiesServer, recovery_server::RecoveryServer,
-        refused_tokens_server::RefusedTokensServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
-        tokens_server::TokensServer, topology_server::TopologyServer, users_server::UsersServer,
-        vitals_server::VitalsServer, work_server::WorkServer,
+        insight_server::InsightServer, joining_server::JoiningServer, lists_server::ListsServer,
+        liveness_server::LivenessServer, placement_server::PlacementServer, properties_server::PropertiesServer,
+        recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer, sessions_server::SessionsServer,
+        snapshots_server::SnapshotsServer, tokens_server::TokensServer, topology_server::TopologyServer,
+        users_server::UsersServer, vitals_server::VitalsServer, work_server::WorkServer,
     },
     roles,
 };
@@ -104,6 +105,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         RefusedTokensServer: LIST_BYTES,
         AdminServer: SMALL_BYTES,
         PropertiesServer: SMALL_BYTES,
+        ListsServer: SMALL_BYTES,
         TopologyServer: SMALL_BYTES,
         VitalsServer: SMALL_BYTES,
         InsightServer: SMALL_BYTES,

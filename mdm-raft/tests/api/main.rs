@@ -13,6 +13,7 @@ mod health;
 mod homes;
 mod insight;
 mod layers;
+mod lists;
 mod liveness;
 mod log_time;
 mod maintenance;

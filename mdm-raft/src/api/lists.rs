@@ -1,0 +1,72 @@
+//! Long lists as streams of pages (`proto/pflex/lists.proto`).
+//!
+//! A list is read once and then cut, so no row is missed or repeated when the cluster changes between two pages.
+
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use pflex_proto::pb::{self, admin_server::Admin, lists_server::Lists, work_server::Work};
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::Api;
+
+/// A page ends with the row that reaches this size: far below the 4 MiB that clients take, whatever that row is.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Serves each list by the method that answers it whole. The method has the name of the reply's field.
+macro_rules! lists {
+    ($($rows:ident: $stream:ident = $service:ident::$whole:ident($request:ident) -> $reply:ident;)*) => {
+        #[tonic::async_trait]
+        impl Lists for Api {$(
+            type $stream = BoxStream<'static, Result<pb::$reply, Status>>;
+
+            async fn $rows(&self, request: Request<pb::$request>) -> Result<Response<Self::$stream>, Status> {
+                let whole = $service::$whole(self, request).await?.into_inner();
+                Ok(Response::new(stream::iter(pages(whole.$rows)).map(|$rows| Ok(pb::$reply { $rows })).boxed()))
+            }
+        )*}
+    };
+}
+
+lists! {
+    pools: PoolsStream = Admin::list_pools(ListRequest) -> ListPoolsReply;
+    sds: SdsStream = Admin::list_sds(ListRequest) -> ListSdsReply;
+    sdcs: SdcsStream = Admin::list_sdcs(ListRequest) -> ListSdcsReply;
+    volumes: VolumesStream = Admin::list_volumes(ListRequest) -> ListVolumesReply;
+    pgs: PgsStream = Admin::list_pgs(ListPgsRequest) -> ListPgsReply;
+    rebuilds: RebuildsStream = Work::list_rebuilds(ListRebuildsRequest) -> ListRebuildsReply;
+    snapshots: SnapshotsStream = Work::list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
+}
+
+fn pages<Row: Message>(rows: Vec<Row>) -> impl Iterator<Item = Vec<Row>> {
+    let mut rows = rows.into_iter();
+    std::iter::from_fn(move || {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        while bytes < PAGE_BYTES
+            && let Some(row) = rows.next()
+        {
+            bytes += row.encoded_len();
+            page.push(row);
+        }
+        (!page.is_empty()).then_some(page)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_fit_a_default_client_and_have_each_row_once_in_order() {
+        let volume = |id| pb::Volume { id, name: format!("{id:063}"), ..Default::default() };
+        let mut ids = Vec::new();
+        for volumes in pages((0..100_000).map(volume).collect()) {
+            ids.extend(volumes.iter().map(|volume| volume.id));
+            assert!(pb::ListVolumesReply { volumes }.encoded_len() < 2 * PAGE_BYTES);
+        }
+        assert!(ids.into_iter().eq(0..100_000));
+        assert_eq!(pages(Vec::<pb::Volume>::new()).count(), 0);
+    }
+}
