@@ -107,6 +107,7 @@ pub(super) fn settle(
         let joining = Joining { part, dir: &dir, invitation: &invitation };
         let (reply, certificates) = joining.join()?;
         let host = match &join.address {
+            Some(host) if host.parse::<std::net::Ipv6Addr>().is_ok() => format!("[{host}]"),
             Some(host) => host.clone(),
             None => joining.own_address()?,
         };
