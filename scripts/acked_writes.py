@@ -4,6 +4,8 @@
 usage: acked_writes.py write URI STATE SECONDS    ends early, and well, when the server goes away
        acked_writes.py check URI STATE            exit 1 and a line for each block that is wrong
 
+With PAUSE_MS in the environment each connection rests that long between two writes.
+
 Each of eight connections owns every eighth block and has one write under way, so what a block may hold is known
 exactly: its stamp's sequence lies between the last acknowledged and the last sent one. A write counts as acknowledged
 only once it is durable: four connections set FUA on the write, four send FLUSH after it.
@@ -16,6 +18,7 @@ CONNECTIONS = 8
 BLOCKS = 16384  # 64 MiB: few enough that most blocks are overwritten many times
 READ, WRITE, FLUSH = 0, 1, 3
 FUA = 1
+PAUSE = float(os.environ.get("PAUSE_MS", 0)) / 1000
 ENDED = threading.Event()  # by SIGTERM, as at the end of its time
 
 
@@ -67,7 +70,7 @@ def writer(uri, lane, run, deadline, seen, failures):
     try:
         nbd = Nbd(uri)
         sequence = 0
-        while time.monotonic() < deadline and not ENDED.is_set():
+        while time.monotonic() < deadline and not ENDED.wait(PAUSE):
             block = rng.randrange(BLOCKS // CONNECTIONS) * CONNECTIONS + lane
             sequence += 1
             entry = seen.setdefault(block, [0, 0])
