@@ -5,4 +5,8 @@ set -euo pipefail
 cd "$root"
 scripts=(scripts/*.sh .ci/run)
 for script in "${scripts[@]}"; do bash -n "$script"; done
+# Most scripts are run by targets outside `make test`, where a missing mode bit would go unnoticed.
+for script in scripts/*.{sh,py}; do
+  if [ "$(head -c 2 "$script")" = '#!' ] && [ ! -x "$script" ]; then die "$script is not executable: chmod +x it"; fi
+done
 if has shellcheck; then shellcheck --external-sources --source-path=SCRIPTDIR "${scripts[@]}"; fi
