@@ -117,6 +117,8 @@ for host in 2 3; do
 done
 voters() { [ "$("$pflex" cluster status | grep -c '"role": "\(leader\|follower\)"')" = 3 ]; }
 until_so voters
+"$pflex" mgmt --join "$(token mgmt)" --data-dir mgmt1 2>mgmt1.log &
+console=$!
 for host in 1 2; do
 	invitation=$(token sds)
 	"$pflex" sds --join "$invitation" --data-dir sds$host --address 10.99.0.$host --device disk$host --device-size 1GiB 2>sds$host.log &
@@ -144,6 +146,16 @@ refused "time of this token is over" "$pflex" sdc --join "$late" --data-dir thie
 noted "time of this token is over"
 refused "speaks TLS" env HOME=/nowhere "$pflex" volume list --mdm 10.99.0.1:8001
 noted "speaks TLS"
+fetch() { curl -sf --cacert mdm1/tls/ca-cert.pem "$@" https://10.99.0.1:8001/metrics >/dev/null; }
+fetch --http1.1
+! fetch --http1.1 --tls-max 1.2 || { echo "TLS 1.2 was accepted"; exit 1; }
+noted "handshake failed: peer is incompatible"
+for http in --http1.1 --http2; do
+	! fetch $http -H "Oversized: $(printf 'x%.0s' $(seq 40000))" || { echo "oversized headers were accepted"; exit 1; }
+done
+# A handshake that stops half-way is closed by the MDM.
+(exec 3<>/dev/tcp/10.99.0.1/8001; printf '\x16\x03\x01' >&3; cat <&3 >/dev/null)
+noted "stopped half-way"
 # A client's certificate makes nobody a server.
 sed "s|$dir/sds1|$dir/thief|; s|^tls_certificates.*|tls_certificates = \"$dir/sdc1/tls\"|; s|10.99.0.1:9|10.99.0.3:9|" sds1/sds.toml >thief.toml
 "$pflex" sds --config thief.toml 2>thief.log &
@@ -176,6 +188,18 @@ until_so "$pflex" status --check
 "$pflex" sdc --join "$(token sdc)" --data-dir sdc2 --address 10.99.0.2 --set nbd=127.0.0.1:8006 2>sdc2.log &
 active() { "$pflex" sdc show sdc2 -o json | grep -q ACTIVE; }
 until_so active
+
+# A console reads the cluster by its own certificate, follows the authority, and is a stranger once its token is deleted.
+console_reads() { curl -s http://127.0.0.1:5000/health | tee health.log | grep -q 'an MDM leader answers'; }
+until_so console_reads
+kill $console; wait $console || true
+"$pflex" mgmt --config mgmt1/mgmt.toml 2>>mgmt1.log &
+trusts_both() { [ "$(grep -c 'BEGIN CERTIFICATE' mgmt1/tls/ca-cert.pem)" = 2 ]; }
+until_so trusts_both
+until_so console_reads
+"$pflex" cluster join-token delete --yes "$("$pflex" cluster join-token list -o json | jq '.[] | select(.name == "mgmt1").id')"
+console_is_blind() { ! console_reads; }
+until_so console_is_blind
 
 # A capture has neither data nor secrets, and would have them if they could be heard.
 heard() { LC_ALL=C grep -aqF -- "$1" "$2"; }
@@ -364,7 +388,7 @@ fn three_hosts_with_certificates_become_a_cluster_that_takes_nothing_in_plain_te
 #[test]
 fn three_hosts_become_a_cluster_by_init_and_tokens_and_nobody_else_gets_in() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = ["mdm1", "mdm2", "sds1", "sds2", "sdc1", "thief"];
+    let logs = ["mdm1", "mdm2", "sds1", "sds2", "sdc1", "mgmt1", "health", "thief"];
     let Some(said) = told(JOINING, dir.path(), &logs) else { return };
     assert!(said.contains("joined and well"), "{said}");
 }

@@ -1,4 +1,4 @@
-//! `pflex mdm|sds|sdc --join TOKEN@HOST:PORT`: the first start of a process that comes to a cluster with nothing but a token.
+//! `pflex mdm|sds|sdc|mgmt --join TOKEN@HOST:PORT`: the first start of a process that comes to a cluster with nothing but a token.
 //!
 //! It makes its key, shows the token to an MDM that the token's authority has signed for, and writes what it gets into its data
 //! directory: certificates, and a configuration as one would write it by hand. From then on it is a daemon as any other, with
@@ -107,6 +107,7 @@ pub(super) fn settle(
         let joining = Joining { part, dir: &dir, invitation: &invitation };
         let (reply, certificates) = joining.join()?;
         let host = match &join.address {
+            Some(host) if host.parse::<std::net::Ipv6Addr>().is_ok() => format!("[{host}]"),
             Some(host) => host.clone(),
             None => joining.own_address()?,
         };
@@ -198,9 +199,15 @@ impl Joining<'_> {
                 }
                 table.insert("device".into(), Value::Array(devices.written()?));
             }
+            // It listens on the loopback until its configuration says otherwise.
+            Part::Mgmt => {
+                table.insert("name".into(), text(&reply.name));
+                table.insert("mdm".into(), mdm);
+            }
             Part::Sdc => {
                 table.insert("name".into(), text(&reply.name));
                 table.insert("mdm".into(), mdm);
+                table.insert("nbd_require_tls".into(), Value::Boolean(true));
                 for (plane, port) in [("control", 8_003), ("management", 8_004)] {
                     table.insert(plane.into(), at(port));
                 }
@@ -264,5 +271,6 @@ const fn kind(part: Part) -> ComponentKind {
         Part::Mdm => ComponentKind::Mdm,
         Part::Sds => ComponentKind::Sds,
         Part::Sdc => ComponentKind::Sdc,
+        Part::Mgmt => ComponentKind::Mgmt,
     }
 }

@@ -35,6 +35,12 @@ pub struct AuthorityKey {
     pub key: Vec<u8>,
 }
 
+impl Drop for AuthorityKey {
+    fn drop(&mut self) {
+        zeroize::Zeroize::zeroize(&mut self.key);
+    }
+}
+
 impl fmt::Debug for AuthorityKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AuthorityKey").field("generation", &self.generation).finish_non_exhaustive()
@@ -66,6 +72,14 @@ pub struct JoinToken {
     pub made_at_ms: u64,
     /// Who has used it. Kept until its time is over, so that a lost answer can be had again, and nobody else is left wondering.
     pub used: Option<JoinUse>,
+}
+
+impl JoinToken {
+    /// The name of the console that joined with this token. The cluster keeps nothing else of a console, so such a token stays
+    /// until it is deleted, which revokes the console's certificate.
+    pub fn console(&self) -> Option<&str> {
+        (self.part == Part::Mgmt && self.used.is_some()).then_some(self.name.as_str())
+    }
 }
 
 /// How a token was used.
