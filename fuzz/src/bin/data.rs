@@ -9,8 +9,9 @@ use pflex_common::frames::FrameReader;
 use pflex_proto::{
     codec::Wire,
     data::{
-        AllocationReply, AllocationRequest, FlushReply, FlushRequest, Hello, HelloReply, OpenSession, ReadReply,
-        ReadRequest, Refusal, SessionOpened, WithToken, WriteReply, WriteRequest, ZerosReply, ZerosRequest,
+        AllocationReply, AllocationRequest, ChangesRequest, CopyRequest, FlushReply, FlushRequest, Hello, HelloReply,
+        OpenSession, ReadReply, ReadRequest, Refusal, SessionOpened, WithToken, WriteReply, WriteRequest, ZerosReply,
+        ZerosRequest,
     },
     frame::{FrameKind, encode_frame_with},
     token,
@@ -27,7 +28,7 @@ fn decodes<T: Wire>(bytes: &[u8]) {
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&[kind, payload], body)) = bytes.split_first_chunk() else { return };
-    match kind % 20 {
+    match kind % 22 {
         0 => decodes::<Hello>(body),
         1 => decodes::<HelloReply>(body),
         2 => decodes::<OpenSession>(body),
@@ -48,11 +49,15 @@ fuzz_target!(|bytes: &[u8]| {
             let (head, payload) = body.split_at(body.len().min(payload.into()));
             pflex_sds::decodes_replication(head, Bytes::copy_from_slice(payload));
         }
+        18 => decodes::<WithToken<ChangesRequest>>(body),
+        19 => decodes::<CopyRequest>(body),
         _ => {
             // Two frames, of which the second may be cut off or changed.
             let mut stream = Vec::new();
             for _ in 0..2 {
-                encode_frame_with(FrameKind::Write, 7, payload.into(), &mut stream, |_, out| out.extend_from_slice(body));
+                encode_frame_with(FrameKind::Write, 7, payload.into(), &mut stream, |_, out| {
+                    out.extend_from_slice(body)
+                });
                 stream.extend(std::iter::repeat_n(0xab, payload.into()));
             }
             let at = stream.len() - 1 - usize::from(kind) % stream.len();
