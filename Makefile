@@ -58,11 +58,20 @@ test: setup check ## everything that must pass: the checks above and all tests
 	@if cargo nextest --version >/dev/null 2>&1; \
 	  then cargo nextest run --locked --workspace $(ARGS); \
 	  else cargo test --quiet --locked --workspace $(ARGS); fi
+	@echo "test: a real PowerFlex client"
+	@PFLEX=$(abspath $(TARGET_DIR)/debug/pflex) scripts/test-powerflex.sh quick
 	@echo "test: examples in the documentation"
 	@cargo test --quiet --locked --workspace --doc
 
 test-telemetry: setup build ## dashboards and alerts against a real cluster, collector and stores while things die; draws what they show
 	@scripts/test-telemetry.sh $(ARGS)
+
+.PHONY: test-powerflex bench-powerflex
+test-powerflex: setup build ## PyPowerFlex, Ansible and Cinder from PyPI against a real cluster, also while its leader is killed
+	@scripts/test-powerflex.sh $(ARGS)
+
+bench-powerflex: setup build ## calls a second through the PowerFlex API
+	@scripts/test-powerflex.sh load
 
 fuzz: rocksdb ## an hour of fuzzing on what comes in from the network; ARGS="--minutes 5 nbd" for less
 	@scripts/fuzz.sh $(ARGS)

@@ -41,6 +41,7 @@ if [ "${1:-all}" != build ]; then
   tool qemu-img qemu-utils
   tool qemu-storage-daemon qemu-utils
   tool python3 python3
+  python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
   tool ip iproute2
   tool nft nftables
   tool chromium chromium
@@ -51,7 +52,6 @@ if [ "${1:-all}" = peers ]; then
   tool etcdctl etcd-client
 fi
 if [ "${1:-all}" = telemetry ]; then
-  python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
   tool npm npm
 fi
 if [ "${1:-all}" = postgres ] && ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then missing+=(postgresql); fi

@@ -32,6 +32,9 @@ pub struct ConfigFile {
     /// A file with a key of the cluster, for what the console reads by itself. A cluster that is open to everybody needs none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
+    /// The version that the PowerFlex API reports; 3.6 if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub powerflex_version: Option<String>,
 }
 
 fn default_name() -> String {
@@ -59,6 +62,7 @@ pub struct MgmtConfig {
     pub(crate) tls_proxy: Option<IpAddr>,
     pub(crate) idle: Duration,
     pub(crate) key_file: Option<PathBuf>,
+    pub(crate) powerflex_version: String,
 }
 
 /// What is wrong with a configuration: what, which, and what to do.
@@ -76,6 +80,9 @@ pub enum ConfigError {
     /// A proxy that no connection could be from.
     #[error("`tls_proxy` is {}; give the IP address from which the proxy connects, like 127.0.0.1", quoted(.0))]
     TlsProxy(String),
+    /// A version at which clients would refuse to work, or speak another API.
+    #[error("`powerflex_version` is {}; give 3.5 to 4.9, like \"3.6\" or \"4.5\"", quoted(.0))]
+    PowerflexVersion(String),
 }
 
 impl ConfigFile {
@@ -98,6 +105,10 @@ impl ConfigFile {
             Ok(_) | Err(_) => Err(ConfigError::TlsProxy(text)),
         };
         let tls_proxy = self.tls_proxy.map(address).transpose()?;
+        let powerflex_version = self.powerflex_version.unwrap_or_else(|| "3.6".to_owned());
+        if !matches!(powerflex_version.as_bytes(), [b'3', b'.', b'5'..=b'9'] | [b'4', b'.', b'0'..=b'9']) {
+            return Err(ConfigError::PowerflexVersion(powerflex_version));
+        }
         Ok(MgmtConfig {
             name: self.name,
             mdm: self.mdm,
@@ -106,6 +117,7 @@ impl ConfigFile {
             tls_proxy,
             idle: Duration::from_secs(self.idle_timeout_s),
             key_file: self.key_file,
+            powerflex_version,
         })
     }
 }
@@ -123,6 +135,7 @@ mod tests {
             tls_proxy: None,
             idle_timeout_s: default_idle_s(),
             key_file: None,
+            powerflex_version: None,
         }
     }
 
@@ -132,6 +145,9 @@ mod tests {
         assert!(matches!(ConfigFile { mdm: vec![], ..file() }.validate(), Err(ConfigError::NoMdm)));
         assert!(matches!(ConfigFile { name: "a b".into(), ..file() }.validate(), Err(ConfigError::Name(_))));
         assert!(matches!(ConfigFile { idle_timeout_s: 0, ..file() }.validate(), Err(ConfigError::Idle(0))));
+        let reports =
+            |version: &str| ConfigFile { powerflex_version: Some(version.into()), ..file() }.validate().is_ok();
+        assert_eq!(["4.5", "5.0", "3.6.1", ""].map(reports), [true, false, false, false]);
         let behind = |proxy: &str| ConfigFile { tls_proxy: Some(proxy.into()), ..file() }.validate();
         for wrong in ["", "proxy.example.org", "127.0.0.1:443", "0.0.0.0", "::"] {
             assert!(matches!(behind(wrong), Err(ConfigError::TlsProxy(_))), "{wrong}");

@@ -17,6 +17,8 @@ use crate::{
     alert::Ledger,
     cluster::{Caller, CertificateReader, MOST_UNTOLD, Monitor, READING_PATIENCE},
     config::MgmtConfig,
+    gateway::Gateway,
+    https::{self, HttpsError},
     login::Sessions,
     notify::Notifier,
     store::{Store, StoreError},
@@ -32,6 +34,9 @@ pub enum MgmtError {
     /// Its port.
     #[error(transparent)]
     Listen(#[from] ListenError),
+    /// Its certificate.
+    #[error(transparent)]
+    Https(#[from] HttpsError),
     /// The key for what it reads by itself.
     #[error("cannot read the key in {path}")]
     Key {
@@ -67,6 +72,7 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
     telemetry::describe(telemetry::INSTANCE, &config.name);
     let listener = net::listen("console", &config.listen).await?;
     let store = Store::open(&config.data_dir)?;
+    let tls = https::config(&config.data_dir.join("https"), &config.listen)?;
     let mdm = MdmClient::with_memory(config.name.clone(), config.mdm.clone(), config.data_dir.join("mdms"));
     if let Some(path) = config.key_file {
         let read = std::fs::read_to_string(&path).map_err(|source| MgmtError::Key { path: path.clone(), source })?;
@@ -84,8 +90,11 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
     let caller = Caller::console(mdm.clone()).within(READING_PATIENCE);
     let reading = tokio::spawn(monitor.clone().run(mdm.clone(), caller, certificates, shutdown.clone()));
     let telling = tokio::spawn(notifier.clone().run(untold));
-    if !config.listen.is_local() {
-        tracing::warn!("the console listens on {} without TLS: passwords cross the network as they are", config.listen);
+    if config.listen.is_wildcard() || !config.listen.is_local() {
+        tracing::warn!(
+            "the console listens on {}: use https:// there, or passwords cross the network as they are",
+            config.listen
+        );
     }
     tracing::info!("the console is at http://{}/", config.listen.on_this_host());
     let cookie = format!("pflex_{}", config.listen.port());
@@ -94,11 +103,12 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
         move || health(&monitor.view(), store.is_well())
     });
     let tls_proxy = config.tls_proxy;
-    let app = App { monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, followers };
+    let gateway = Gateway::new(config.powerflex_version);
+    let app = App { gateway, monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, followers };
     let pages = router(Arc::new(app)).into_make_service_with_connect_info::<Neighbour>();
     // Pages that follow the cluster would keep a graceful end waiting; nothing is lost when they are cut off.
     let served = tokio::select! {
-        served = axum::serve(Connections::of(listener)?, pages).into_future() => served,
+        served = axum::serve(Connections::of(listener, tls)?, pages).into_future() => served,
         () = shutdown.cancelled() => Ok(()),
     };
     reading.abort();

@@ -5,14 +5,17 @@
 //! about the past (alerts, samples).
 //!
 //! Reading order: [`config`], [`daemon`]; without I/O [`show`], [`samples`], [`alert`]; then [`store`], [`cluster`] (what is
-//! read, and calls for a viewer), [`http`], [`notify`], [`login`], [`web`]. [`client`] is for programs that speak to a console.
+//! read, and calls for a viewer), [`http`], [`notify`], [`login`], [`https`], [`web`], [`gateway`].
+//! [`client`] is for programs that speak to a console.
 
 mod alert;
 mod client;
 mod cluster;
 mod config;
 mod daemon;
+mod gateway;
 mod http;
+mod https;
 mod login;
 mod notify;
 mod samples;
@@ -23,3 +26,4 @@ mod web;
 pub use client::{CallError, ConsoleClient};
 pub use config::{ConfigError, ConfigFile, MgmtConfig};
 pub use daemon::{MgmtError, run};
+pub use https::HttpsError;

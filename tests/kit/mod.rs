@@ -67,8 +67,9 @@ impl Cluster {
             cluster.port_offset = u16::try_from(offset).expect("below 22,000");
             prepare(&cluster.dir(), cluster.port_offset);
             let offset = offset.to_string();
-            let flags = ["--dir", &dir, "--port-offset", &offset, "--device-size", "1GiB"];
-            let output = cluster.run(&format!("up --no-mgmt {counts}"), &flags);
+            let flags = ["--dir", &dir, "--port-offset", &offset];
+            let size = if counts.contains("--device-size") { "" } else { "--device-size 1GiB" };
+            let output = cluster.run(&format!("up --no-mgmt {counts} {size}"), &flags);
             // The latter: taken between the look and the start.
             let is_taken = |said: String| said.contains("is taken") || said.contains("Address already in use");
             if output.status.code() == Some(4) && is_taken(stderr(&output)) {

@@ -71,6 +71,7 @@ impl Work for Api {
         };
         self.propose_once(request, Body::SetRebuildPolicy(set)).await?;
         let pools = self.look(|state| {
+            let pool = state.resolve(pflex_proto::pb::EntityKind::Pool, &pool);
             let said = state.all_pools().filter(|row| pool.is_empty() || row.name == pool);
             said.map(convert::pool).collect()
         });

@@ -48,6 +48,12 @@ impl Caller {
         Self { patience: Patience::within(deadline), ..self }
     }
 
+    /// The same caller with other limits for a call and for each of its attempts.
+    #[must_use]
+    pub(crate) fn with_patience(self, patience: Patience) -> Self {
+        Self { patience, ..self }
+    }
+
     /// One who logs in.
     pub(crate) const fn stranger(mdm: MdmClient) -> Self {
         Self { mdm, patience: LOGIN_PATIENCE }

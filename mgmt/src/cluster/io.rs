@@ -1,6 +1,9 @@
 //! What applications do, as the storage clients say at their management ports.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use pflex_common::histogram::Snapshot;
 use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
@@ -24,6 +27,16 @@ pub(crate) struct VolumeIo {
     pub(crate) bytes_per_second: f64,
 }
 
+/// Per second, over the last ten seconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rate {
+    pub(crate) requests: f64,
+    pub(crate) bytes: f64,
+}
+
+/// Reads and writes, by the ids of volume and client.
+pub(crate) type Traffic = Arc<HashMap<(u64, u32), [Rate; 2]>>;
+
 /// All of them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Io {
@@ -35,6 +48,7 @@ pub(crate) struct Io {
     pub(crate) p50_us: Option<u64>,
     pub(crate) p99_us: Option<u64>,
     pub(crate) busiest: Vec<VolumeIo>,
+    pub(crate) traffic: Traffic,
     /// Clients that the cluster holds for active and that did not answer here.
     pub(crate) unanswered: usize,
 }
@@ -60,7 +74,7 @@ impl IoReader {
     }
 
     fn sum_up(&mut self, answers: &Answers<SdcStats>) -> Io {
-        let mut io = Io { unanswered: answers.unanswered, ..Io::default() };
+        let mut io = Io { unanswered: answers.unanswered, traffic: traffic(answers), ..Io::default() };
         let volumes =
             answers.said.iter().flat_map(|(name, stats)| stats.volumes.iter().map(move |volume| (name, volume)));
         for (name, volume) in volumes.clone() {
@@ -89,6 +103,18 @@ impl IoReader {
         (io.p50_us, io.p99_us) = (lately.quantile_us(0.5), lately.quantile_us(0.99));
         io
     }
+}
+
+fn traffic(answers: &Answers<SdcStats>) -> Traffic {
+    let mut traffic = HashMap::new();
+    for (_, stats) in &answers.said {
+        for volume in &stats.volumes {
+            let reads = Rate { requests: volume.reads_per_second, bytes: volume.read_bytes_per_second };
+            let writes = Rate { requests: volume.writes_per_second, bytes: volume.written_bytes_per_second };
+            traffic.insert((volume.volume_id, stats.sdc_id), [reads, writes]);
+        }
+    }
+    Arc::new(traffic)
 }
 
 fn counted(latency: &Latency) -> Snapshot {

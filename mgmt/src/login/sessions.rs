@@ -170,7 +170,12 @@ impl Sessions {
 
     /// The session of a cookie. One that has been idle for too long ends here.
     pub(crate) async fn find(&self, cookie: &str, is_activity: bool) -> Option<Arc<Session>> {
-        let session = self.all().get(&hash(cookie)).cloned()?;
+        self.find_by_hash(hash(cookie), is_activity).await
+    }
+
+    /// As [`find`](Self::find), for a caller that has another proof than the cookie.
+    pub(crate) async fn find_by_hash(&self, hash: [u8; 32], is_activity: bool) -> Option<Arc<Session>> {
+        let session = self.all().get(&hash).cloned()?;
         let now_ms = show::now_ms();
         let seen_at_ms = session.seen_at_ms();
         if self.is_idle(seen_at_ms, now_ms) {

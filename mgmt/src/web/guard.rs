@@ -96,9 +96,9 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn of(listener: TcpListener) -> std::io::Result<Self> {
+    pub(crate) fn of(listener: TcpListener, tls: Arc<rustls::ServerConfig>) -> std::io::Result<Self> {
         let address = listener.local_addr()?;
-        Ok(Self { incoming: incoming_within(listener, ConnectionLimits::of(MOST_CONNECTIONS)), address })
+        Ok(Self { incoming: incoming_within(listener, ConnectionLimits::of(MOST_CONNECTIONS)).or_tls(tls), address })
     }
 }
 

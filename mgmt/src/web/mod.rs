@@ -27,16 +27,23 @@ use std::{fmt::Write as _, net::IpAddr, sync::Arc};
 
 use axum::{
     Router,
-    extract::DefaultBodyLimit,
-    http::{StatusCode, Uri},
+    extract::{DefaultBodyLimit, Request, State},
+    http::StatusCode,
     middleware,
+    response::Response,
     routing::{MethodRouter, get, post},
 };
 use pflex_common::{mdm::MdmClient, telemetry::pages::Pages};
 use tokio::sync::Semaphore;
 
-use crate::{cluster::Monitor, login::Sessions, notify::Notifier, store::Store};
-pub(crate) use guard::{Connections, Neighbour};
+use crate::{
+    cluster::Monitor,
+    gateway::{self, Gateway},
+    login::Sessions,
+    notify::Notifier,
+    store::Store,
+};
+pub(crate) use guard::{Browser, Connections, Neighbour};
 use lists::List;
 pub(crate) use live::MOST_FOLLOWERS;
 pub(crate) use telemetry::health;
@@ -51,6 +58,7 @@ pub(crate) struct App {
     pub(crate) store: Store,
     pub(crate) mdm: MdmClient,
     pub(crate) notifier: Notifier,
+    pub(crate) gateway: Gateway,
     /// The name of the cookie. It has the port in it, because browsers give a host's cookies to all of its ports, and a host may
     /// have the consoles of several clusters.
     pub(crate) cookie: String,
@@ -66,13 +74,22 @@ pub(crate) struct App {
 pub(crate) fn router(app: Arc<App>) -> Router {
     routes()
         .router
-        .fallback(async |uri: Uri| match uri.path().starts_with("/api/") {
-            true => api::refused(StatusCode::NOT_FOUND, "there is no such address; see /api/v1/openapi.json"),
-            false => layout::failure(StatusCode::NOT_FOUND, "There is no such page", "The address leads nowhere."),
-        })
+        .fallback(other)
         .layer(DefaultBodyLimit::max(MOST_BODY_BYTES))
         .layer(middleware::map_response(guard::harden))
         .with_state(app)
+}
+
+/// Any address that is not one of the console's own.
+async fn other(State(app): State<Arc<App>>, client: Browser, request: Request) -> Response {
+    let path = request.uri().path();
+    if gateway::is_gateway_path(path) {
+        gateway::serve(app, client, request).await
+    } else if path.starts_with("/api/") {
+        api::refused(StatusCode::NOT_FOUND, "there is no such address; see /api/v1/openapi.json")
+    } else {
+        layout::failure(StatusCode::NOT_FOUND, "There is no such page", "The address leads nowhere.")
+    }
 }
 
 /// Routes and their addresses, which axum does not tell again: a test holds them against the document of the API.

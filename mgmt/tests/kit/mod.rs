@@ -212,6 +212,7 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
         mdm: vec![mdm],
         data_dir: dir.path().to_owned(),
         listen: Endpoint::new("127.0.0.1", port),
+        powerflex_version: None,
         tls_proxy: tls_proxy.map(ToOwned::to_owned),
         idle_timeout_s: 600,
         key_file: None,

@@ -1,0 +1,125 @@
+//! Mappings. The MDM checks their conditions as it applies the change, so two requests cannot both get an exclusive one.
+
+use pflex_common::mdm::MdmError;
+use pflex_proto::{
+    pb::{self, Access, admin_client::AdminClient, properties_client::PropertiesClient},
+    status::Reason,
+};
+use serde_json::Value;
+
+use crate::{
+    cluster::{Caller, change},
+    gateway::{
+        Error, Result,
+        call::Call,
+        error::Code,
+        id::{Id, Kind},
+        params::{Params, missing},
+    },
+};
+
+impl Call {
+    pub(super) async fn map(&self, id: Id, volume: &Value, params: &Params) -> Result<()> {
+        let exclusive = !params.get("allowMultipleMappings")?.unwrap_or(false);
+        let read_only = params.read_only("accessMode")?.unwrap_or(volume["accessModeLimit"] == "ReadOnly");
+        let sdc = self.named_sdc(params).await?;
+        let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
+        let request = pb::MapVolumeIfRequest { exclusive, exists: Some(false), ..request };
+        change!(self.caller, PropertiesClient.map_volume_if(request)).map(drop).map_err(|error| self.coded(error))
+    }
+
+    pub(super) async fn set_access_mode(&self, id: Id, volume: &Value, params: &Params) -> Result<()> {
+        let read_only = params.read_only("accessMode")?.ok_or_else(|| missing("accessMode"))?;
+        let sdc = self.named_sdc(params).await?;
+        let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
+        let old = self.volume(id).await?.mappings.into_iter().find(|mapping| sdc.is(mapping.sdc_id));
+        let old = old.ok_or_else(|| self.not_mapped())?;
+        if old.access == request.access {
+            return Ok(());
+        }
+        let pending = self.app.gateway.revocations.begin(id, old)?;
+        let request = pb::MapVolumeIfRequest { exists: Some(true), ..request };
+        let reply = change!(self.caller, PropertiesClient.map_volume_if(request)).map_err(|error| self.coded(error))?;
+        pending.follow(Caller::console(self.app.mdm.clone()), &reply);
+        self.app.gateway.revocations.wait(id).await
+    }
+
+    pub(super) async fn set_limits(&self, id: Id, params: &Params) -> Result<()> {
+        let request = pb::LimitMappingRequest {
+            request: None,
+            volume: id.reference(),
+            sdc: self.named_sdc(params).await?.reference(),
+            iops_limit: params.get::<u32>("iopsLimit")?.map(u64::from),
+            bandwidth_limit: params.get::<u32>("bandwidthLimitInKbps")?.map(|kib| u64::from(kib) * 1_024),
+        };
+        change!(self.caller, AdminClient.limit_mapping(request)).map(drop).map_err(|error| self.coded(error))
+    }
+
+    /// Succeeds only when no server admits IO of the mapping any more.
+    pub(super) async fn unmap(&self, id: Id, params: &Params) -> Result<()> {
+        // A client that is named wins over an empty `allSdcs` beside it.
+        let is_named = params.get::<String>("sdcId")?.or(params.get("guid")?).is_some();
+        let only = if params.is_set("allSdcs") && !is_named { None } else { Some(self.named_sdc(params).await?) };
+        let is_meant = |mapping: &pb::Mapping| only.is_none_or(|sdc| sdc.is(mapping.sdc_id));
+        let revocations = &self.app.gateway.revocations;
+        let is_repeated = revocations.of(id).iter().any(is_meant);
+        if is_repeated {
+            revocations.wait(id).await?;
+        }
+        let mut mappings = self.volume(id).await?.mappings;
+        mappings.retain(is_meant);
+        if mappings.is_empty() && only.is_some() && !is_repeated {
+            revocations.wait(id).await?;
+            return Err(self.not_mapped());
+        }
+        for mapping in mappings {
+            let pending = revocations.begin(id, mapping)?;
+            let sdc = Kind::Sdc.id(mapping.sdc_id).reference();
+            let request = pb::UnmapVolumeRequest { request: None, volume: id.reference(), sdc };
+            let reply = change!(self.caller, AdminClient.unmap_volume(request)).map_err(|error| self.coded(error))?;
+            pending.follow(Caller::console(self.app.mdm.clone()), &reply);
+        }
+        revocations.wait(id).await
+    }
+
+    /// Waits for earlier clients to lose their rights, and makes a policy's snapshot writable if that is asked for and allowed.
+    async fn prepare_mapping(
+        &self,
+        id: Id,
+        volume: &Value,
+        sdc: Id,
+        read_only: bool,
+    ) -> Result<pb::MapVolumeIfRequest> {
+        self.app.gateway.revocations.wait(id).await?;
+        if !read_only && volume["accessModeLimit"] == "ReadWrite" && !volume["snplIdOfAutoSnapshot"].is_null() {
+            self.make_writable(id).await?;
+        }
+        let access = if read_only { Access::ReadOnly } else { Access::ReadWrite }.into();
+        Ok(pb::MapVolumeIfRequest { volume: id.reference(), sdc: sdc.reference(), access, ..Default::default() })
+    }
+
+    async fn named_sdc(&self, params: &Params) -> Result<Id> {
+        match (params.optional_id("sdcId", Kind::Sdc)?, params.get::<String>("guid")?) {
+            (Some(id), _) => self.object(id).await.map(|_| id),
+            (None, Some(guid)) => self.sdc_by("sdcGuid", &guid).await,
+            (None, None) => Err(missing("sdcId or guid")),
+        }
+    }
+
+    fn coded(&self, error: MdmError) -> Error {
+        let (already_mapped, not_mapped) = self.codes();
+        Error::from(error).code_for(Reason::AlreadyExists, already_mapped).code_for(Reason::NotFound, not_mapped)
+    }
+
+    fn not_mapped(&self) -> Error {
+        Error::refused("The volume is not mapped to this SDC").with_code(self.codes().1)
+    }
+
+    fn codes(&self) -> (Code, Code) {
+        if self.app.gateway.version.starts_with('3') {
+            (Code::AlreadyMapped, Code::NotMapped)
+        } else {
+            (Code::AlreadyMappedV4, Code::NotMappedV4)
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Requests that change something: which action leads where. Each checks all of its parameters before its first change.
+
+mod fixed;
+mod mappings;
+mod policies;
+mod snapshots;
+mod topology;
+mod volumes;
+
+use axum::http::StatusCode;
+use pflex_proto::pb::UserRole;
+use serde_json::{Value, json};
+
+use super::{
+    Error, Result,
+    call::Call,
+    id::{Id, Kind},
+    name,
+    params::{Params, missing},
+    route::Change,
+};
+
+impl Call {
+    pub(super) async fn change(&self, change: Change, params: &Params) -> Result<Value> {
+        // The MDM checks it too, but is not asked for a setting that holds already.
+        if self.role < UserRole::Operator {
+            return Err(Error::new(StatusCode::FORBIDDEN, "Changes take the role operator or admin"));
+        }
+        match change {
+            Change::Create(kind) => Ok(json!({ "id": Box::pin(self.create(kind, params)).await? })),
+            Change::Action(id, action) => {
+                let id = id.unwrap_or(self.system_id().await?);
+                Box::pin(self.act(id, &action, params)).await
+            }
+        }
+    }
+
+    async fn create(&self, kind: Kind, params: &Params) -> Result<Id> {
+        fixed::check_new(kind, params)?;
+        if kind == Kind::Device {
+            return self.add_device(params).await;
+        }
+        let given = params.name("name")?;
+        let name = given.clone().unwrap_or_else(name::provisional);
+        let created = match kind {
+            // A server's process registers by this name.
+            Kind::Sds if given.is_none() => Err(missing("name")),
+            Kind::Sds => self.create_sds(name, params).await,
+            Kind::ProtectionDomain => self.create_domain(name).await,
+            Kind::StoragePool => self.create_pool(name, params).await,
+            Kind::FaultSet => self.create_fault_set(name, params).await,
+            Kind::Volume => self.create_volume(name, params).await,
+            Kind::SnapshotPolicy => self.create_policy(name, params).await,
+            Kind::System | Kind::Sdc | Kind::Device | Kind::VTree | Kind::SnapshotGroup | Kind::Mdm => {
+                Err(Error::unsupported(format_args!("creating a {kind}")))
+            }
+        };
+        let id = created.map_err(|error| error.naming(kind))?;
+        if given.is_none() && kind != Kind::SnapshotPolicy {
+            self.name_after_id(id).await?;
+        }
+        Ok(id)
+    }
+
+    async fn act(&self, id: Id, action: &str, params: &Params) -> Result<Value> {
+        use Kind::{Device, FaultSet, ProtectionDomain, Sdc, Sds, SnapshotPolicy, StoragePool, System, Volume};
+        let object = self.object(id).await?;
+        let new_name = |key| params.name(key)?.ok_or_else(|| missing(key));
+        match (id.kind, action) {
+            (System, "snapshotVolumes") => return self.snapshot_volumes(params).await,
+            (System, "removeConsistencyGroupSnapshots") => return self.remove_snapshot_group(params).await,
+            (System, "approveSdc") => return self.approve_sdc(params).await,
+            (System, "changeMdmOwnership") => self.transfer_leader(params).await,
+            (ProtectionDomain, "setProtectionDomainName")
+            | (StoragePool, "setStoragePoolName")
+            | (Sds, "setSdsName") => self.rename(id, new_name("name")?).await,
+            (FaultSet, "setFaultSetName") | (Volume, "setVolumeName") => self.rename(id, new_name("newName")?).await,
+            (Sdc, "setSdcName") => self.rename(id, new_name("sdcName")?).await,
+            (Device, "setDeviceName") => self.rename_device(id, &object, params).await,
+            (StoragePool | Device, "setMediaType") => self.set_media_type(id, params).await,
+            (StoragePool, "setRebuildEnabled" | "setSparePercentage" | "setRebuildRebalanceParallelism") => {
+                self.set_rebuild_policy(id, action, params).await
+            }
+            (Volume, "setVolumeSize") => self.resize(id, params).await,
+            (Volume, "setVolumeAccessModeLimit") => self.set_access_limit(id, params).await,
+            (Volume, "removeVolume") => self.remove_volumes(id, params).await,
+            (Volume, "addMappedSdc") => self.map(id, &object, params).await,
+            (Volume, "setVolumeMappingAccessMode") => self.set_access_mode(id, &object, params).await,
+            (Volume, "setMappedSdcLimits") => self.set_limits(id, params).await,
+            (Volume, "removeMappedSdc") => self.unmap(id, params).await,
+            (Volume, "overwriteVolumeContent") => self.overwrite(id, params).await,
+            (Volume, "setSnapshotSecurity") => self.protect(id, params).await,
+            (SnapshotPolicy, "modifySnapshotPolicy") => self.modify_policy(id, params).await,
+            (SnapshotPolicy, "addSourceVolumeToSnapshotPolicy") => self.add_source(id, params).await,
+            (SnapshotPolicy, "removeSourceVolumeFromSnapshotPolicy") => self.remove_source(id, params).await,
+            (kind, _) if action == format!("remove{kind}") => self.remove(id).await,
+            (kind, _) => fixed::check(kind, action, &object, params),
+        }?;
+        Ok(json!({}))
+    }
+
+    /// PowerFlex allows objects without a name; pflex does not.
+    async fn name_after_id(&self, id: Id) -> Result<()> {
+        self.rename(id, format!("{}-{id}", id.kind.entity().word())).await
+    }
+
+    /// Removes an object that was just created if the rest of its settings failed, so that the call can be repeated.
+    async fn keep_if(&self, id: Id, completed: Result<()>) -> Result<Id> {
+        if completed.is_err()
+            && let Err(error) = self.remove(id).await
+        {
+            tracing::warn!("{} {id} was created without all of its settings and is still there: {error:?}", id.kind);
+        }
+        completed.map(|()| id)
+    }
+}

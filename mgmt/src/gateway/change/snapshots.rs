@@ -1,0 +1,124 @@
+//! Snapshots. In PowerFlex any volume or snapshot can be the source of a snapshot or of a restore. pflex takes snapshots of what is
+//! writable and restores from what is read-only, so the other two cases go through a clone and a temporary snapshot.
+
+use pflex_common::mdm::MdmError;
+use pflex_proto::{
+    pb::{self, snapshots_client::SnapshotsClient},
+    status::Reason,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::change,
+    gateway::{
+        Error, Result,
+        call::{Call, label},
+        error::Code,
+        id::{Id, Kind},
+        name,
+        params::Params,
+    },
+    show,
+};
+
+const MINUTE_MS: u64 = 60_000;
+
+impl Call {
+    pub(super) async fn snapshot_volumes(&self, params: &Params) -> Result<Value> {
+        let protect_for_ms = u64::from(params.get::<u32>("retentionPeriodInMin")?.unwrap_or(0)) * MINUTE_MS;
+        let read_only = params.read_only("accessModeLimit")?.unwrap_or(protect_for_ms != 0);
+        let (mut targets, mut unnamed) = (Vec::new(), Vec::new());
+        for definition in params.need::<Vec<Params>>("snapshotDefs")? {
+            let (volume, name) = (definition.id("volumeId", Kind::Volume)?, definition.name("snapshotName")?);
+            unnamed.push(name.is_none());
+            targets.push((volume, name.unwrap_or_else(name::provisional)));
+        }
+        let (ids, group) = match targets.as_slice() {
+            [(source, name)] if protect_for_ms == 0 && self.volume(*source).await?.frozen => {
+                (vec![self.clone_as_snapshot(*source, name.clone(), read_only).await?], None)
+            }
+            _ => self.take(targets, read_only, protect_for_ms).await.map(|(ids, group)| (ids, Some(group)))?,
+        };
+        for (id, is_unnamed) in ids.iter().zip(unnamed) {
+            if is_unnamed {
+                self.name_after_id(*id).await?;
+            }
+        }
+        Ok(json!({ "volumeIdList": ids, "snapshotGroupId": group }))
+    }
+
+    pub(super) async fn remove_snapshot_group(&self, params: &Params) -> Result<Value> {
+        let group_id = params.id("snapGroupId", Kind::SnapshotGroup)?.number;
+        let request = pb::DeleteSnapshotsRequest { group_id, ..Default::default() };
+        Ok(json!({ "numberOfVolumes": change!(self.caller, SnapshotsClient.delete(request))?.deleted }))
+    }
+
+    pub(super) async fn overwrite(&self, id: Id, params: &Params) -> Result<()> {
+        let source = params.id("srcVolumeId", Kind::Volume)?;
+        if self.volume(source).await?.frozen {
+            return self.restore(id, source).await;
+        }
+        let (taken, _) = self.take(vec![(source, name::provisional())], true, 0).await?;
+        let temporary = *taken.first().ok_or_else(|| Error::refused("The MDM named no snapshot"))?;
+        let restored = self.restore(id, temporary).await;
+        restored.and(self.remove(temporary).await)
+    }
+
+    pub(super) async fn protect(&self, id: Id, params: &Params) -> Result<()> {
+        let for_ms = u64::from(params.need::<u32>("retentionPeriodInMin")?) * MINUTE_MS;
+        if self.volume(id).await?.protected_until_ms > show::now_ms() + for_ms + MINUTE_MS {
+            return Err(Error::refused("The retention period of a secure snapshot cannot be shortened"));
+        }
+        if for_ms != 0 {
+            let request = pb::ProtectSnapshotRequest { request: None, snapshot: id.reference(), for_ms };
+            change!(self.caller, SnapshotsClient.protect(request))?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn make_writable(&self, id: Id) -> Result<()> {
+        let request = pb::MakeWritableRequest { request: None, snapshot: id.reference() };
+        change!(self.caller, SnapshotsClient.make_writable(request))?;
+        Ok(())
+    }
+
+    /// Snapshots of one moment, in the order of the targets, and their group.
+    async fn take(&self, targets: Vec<(Id, String)>, read_only: bool, protect_for_ms: u64) -> Result<(Vec<Id>, Id)> {
+        let request = pb::CreateSnapshotsRequest {
+            request: None,
+            targets: targets
+                .into_iter()
+                .map(|(id, name)| pb::SnapshotTarget { volume: id.reference(), name })
+                .collect(),
+            writable: !read_only,
+            protect_for_ms,
+            plain_names: true,
+        };
+        let reply = change!(self.caller, SnapshotsClient.create(request)).map_err(coded)?;
+        Ok((reply.snapshots.iter().map(|it| Kind::Volume.id(it.id)).collect(), Kind::SnapshotGroup.id(reply.group_id)))
+    }
+
+    async fn clone_as_snapshot(&self, source: Id, name: String, read_only: bool) -> Result<Id> {
+        let request = pb::CloneVolumeRequest { request: None, source: source.reference(), name };
+        let id = Kind::Volume.id(change!(self.caller, SnapshotsClient.clone_volume(request)).map_err(coded)?.id);
+        let rest = async {
+            self.set_labels(id, &[(label::ANCESTOR, Some(&source.number.to_string()))]).await?;
+            if read_only { self.limit_access(id, true).await } else { Ok(()) }
+        };
+        self.keep_if(id, rest.await).await
+    }
+
+    /// The safety snapshot is removed: the client does not know of it, so nobody else would.
+    async fn restore(&self, id: Id, snapshot: Id) -> Result<()> {
+        let (volume, snapshot) = (id.reference(), snapshot.reference());
+        let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };
+        match change!(self.caller, SnapshotsClient.restore(request))?.safety_snapshot {
+            Some(safety) => self.remove(Kind::Volume.id(safety.id)).await.or_else(Error::unless_volume_is_gone),
+            None => Ok(()),
+        }
+    }
+}
+
+fn coded(error: MdmError) -> Error {
+    Error::from(error).naming(Kind::Volume).code_for(Reason::LimitReached, Code::TooManySnapshots)
+}

@@ -1,0 +1,215 @@
+//! Changes of domains, pools, fault sets, servers, devices and clients, and renaming and removing objects of any kind.
+
+use std::net::IpAddr;
+
+use pflex_common::registration::quoted;
+use pflex_proto::pb::{
+    self, RenameKind, admin_client::AdminClient, cluster_client::ClusterClient, snapshots_client::SnapshotsClient,
+    topology_client::TopologyClient, work_client::WorkClient,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::{ask, change},
+    gateway::{
+        Error, Result,
+        call::{Call, label},
+        id::{Id, Kind},
+        name,
+        params::{Params, missing},
+    },
+};
+
+const MEDIA_TYPES: &[&str] = &["HDD", "SSD", "Transitional"];
+
+impl Call {
+    pub(super) async fn create_domain(&self, name: String) -> Result<Id> {
+        let request = pb::CreateDomainRequest { name, ..Default::default() };
+        Ok(Kind::ProtectionDomain.id(change!(self.caller, AdminClient.create_domain(request))?.id))
+    }
+
+    pub(super) async fn create_pool(&self, name: String, params: &Params) -> Result<Id> {
+        let (media, spare_percent) = (params.word("mediaType", MEDIA_TYPES)?, params.get("sparePercentage")?);
+        let paused = params.get::<bool>("rebuildEnabled")?.map(|enabled| !enabled);
+        if let Some(asked) = params.get::<bool>("rebalanceEnabled")?
+            && self.settings().await?.get("rebalance.auto") != Some(&asked.into())
+        {
+            return Err(Error::unsupported("rebalanceEnabled for one pool; the setting rebalance.auto is for all"));
+        }
+        let request = pb::CreatePoolRequest { name, domain: domain(params)?, copies: 2, ..Default::default() };
+        let id = Kind::StoragePool.id(change!(self.caller, AdminClient.create_pool(request))?.id);
+        let rest = async {
+            if spare_percent.is_some() || paused.is_some() {
+                let request =
+                    pb::SetRebuildPolicyRequest { pool: id.reference(), spare_percent, paused, ..Default::default() };
+                change!(self.caller, WorkClient.set_rebuild_policy(request))?;
+            }
+            self.set_labels(id, &[(label::MEDIA_TYPE, media)]).await
+        };
+        self.keep_if(id, rest.await).await
+    }
+
+    pub(super) async fn create_fault_set(&self, name: String, params: &Params) -> Result<Id> {
+        let request = pb::CreateFaultSetRequest { name, domain: domain(params)?, ..Default::default() };
+        Ok(Kind::FaultSet.id(change!(self.caller, TopologyClient.create_fault_set(request))?.id))
+    }
+
+    /// Admits a server. The given addresses are shown until its process registers its own.
+    pub(super) async fn create_sds(&self, name: String, params: &Params) -> Result<Id> {
+        for key in ["deviceInfoList", "accelerationDeviceInfoList", "sdsRfcacheDeviceInfoList"] {
+            if params.get::<Vec<Params>>(key)?.is_some_and(|devices| !devices.is_empty()) {
+                return Err(Error::unsupported(format_args!(
+                    "{key}: a server registers the devices of its configuration"
+                )));
+            }
+        }
+        let ips = params.get::<Vec<Params>>("sdsIpList")?.map(sds_ips).transpose()?;
+        let port = params.get::<u32>("sdsPort")?.map(|port| port.to_string());
+        let mut request = pb::CreateSdsRequest { name, domain: domain(params)?, ..Default::default() };
+        if let Some(set) = params.optional_id("faultSetId", Kind::FaultSet)? {
+            self.object(set).await?;
+            request.fault_set = set.reference();
+        }
+        let id = Kind::Sds.id(change!(self.caller, AdminClient.create_sds(request))?.id);
+        let labelled = self.set_labels(id, &[(label::IPS, ips.as_deref()), (label::PORT, port.as_deref())]).await;
+        self.keep_if(id, labelled).await
+    }
+
+    /// Gives a device that its server has registered to a pool.
+    pub(super) async fn add_device(&self, params: &Params) -> Result<Id> {
+        let (sds, pool) = (params.id("sdsId", Kind::Sds)?, params.id("storagePoolId", Kind::StoragePool)?);
+        let (path, name) = (params.need::<String>("deviceCurrentPathname")?, params.get::<String>("name")?);
+        let media = params.word("mediaType", MEDIA_TYPES)?;
+        let devices: Vec<pb::Device> = self.servers().await?.into_iter().flat_map(|row| row.devices).collect();
+        let device = devices.iter().find(|device| sds.is(device.sds_id) && device.path == path).ok_or_else(|| {
+            let path = quoted(&path);
+            Error::refused(format!(
+                "Sds {sds} has not registered a device {path}; add it to that server's configuration"
+            ))
+        })?;
+        let id = Kind::Device.id(device.id);
+        if let Some(name) = &name {
+            self.check_device_name(id, &json!(sds), name).await?;
+        }
+        let request = pb::AssignDeviceRequest {
+            request: None,
+            device_id: device.id,
+            pool: pool.reference(),
+            if_not_exists: true,
+        };
+        change!(self.caller, TopologyClient.assign_device(request))?;
+        self.set_labels(id, &[(label::NAME, name.as_deref()), (label::MEDIA_TYPE, media)]).await?;
+        Ok(id)
+    }
+
+    pub(super) async fn rename_device(&self, id: Id, device: &Value, params: &Params) -> Result<()> {
+        let name: String = params.need("newName")?;
+        self.check_device_name(id, &device["sdsId"], &name).await?;
+        self.set_labels(id, &[(label::NAME, Some(&name))]).await
+    }
+
+    async fn check_device_name(&self, id: Id, sds: &Value, name: &str) -> Result<()> {
+        name::stored(name)?;
+        let devices = self.objects(Kind::Device).await?;
+        if devices.iter().any(|other| other["sdsId"] == *sds && other["name"] == name && other["id"] != json!(id)) {
+            return Err(Error::refused("Device name already in use on this Sds. Please use a different name."));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn set_media_type(&self, id: Id, params: &Params) -> Result<()> {
+        let media = params.word("mediaType", MEDIA_TYPES)?.ok_or_else(|| missing("mediaType"))?;
+        self.set_labels(id, &[(label::MEDIA_TYPE, Some(media))]).await
+    }
+
+    pub(super) async fn set_rebuild_policy(&self, pool: Id, action: &str, params: &Params) -> Result<()> {
+        let mut request = pb::SetRebuildPolicyRequest { pool: pool.reference(), ..Default::default() };
+        match action {
+            "setRebuildEnabled" => request.paused = Some(!params.need::<bool>("rebuildEnabled")?),
+            "setSparePercentage" => request.spare_percent = Some(params.need("sparePercentage")?),
+            _parallelism => request.concurrency = Some(params.need("limit")?),
+        }
+        change!(self.caller, WorkClient.set_rebuild_policy(request))?;
+        Ok(())
+    }
+
+    pub(super) async fn approve_sdc(&self, params: &Params) -> Result<Value> {
+        let first_ip = params.get::<Vec<String>>("sdcIps")?.and_then(|ips| ips.into_iter().next());
+        let id = match (params.get::<String>("sdcGuid")?, params.get("sdcIp")?.or(first_ip)) {
+            (Some(guid), _) => self.sdc_by("sdcGuid", &guid).await?,
+            (None, Some(ip)) => self.sdc_by("sdcIp", &ip).await?,
+            (None, None) => return Err(missing("sdcGuid")),
+        };
+        if let Some(name) = params.name("name")? {
+            self.rename(id, name).await?;
+        }
+        let request = pb::ApproveSdcRequest { request: None, name: id.reference(), approved: true };
+        change!(self.caller, AdminClient.approve_sdc(request))?;
+        Ok(json!({ "id": id }))
+    }
+
+    pub(super) async fn transfer_leader(&self, params: &Params) -> Result<()> {
+        let request = pb::TransferLeaderRequest { to: params.id("id", Kind::Mdm)?.number };
+        ask!(self.caller, ClusterClient.transfer_leader(request))?;
+        Ok(())
+    }
+
+    pub(super) async fn rename(&self, id: Id, new_name: String) -> Result<()> {
+        let (name, taken) = (id.reference(), |error| Error::from(error).naming(id.kind));
+        let kind = match id.kind {
+            Kind::ProtectionDomain => RenameKind::Domain,
+            Kind::StoragePool => RenameKind::Pool,
+            Kind::FaultSet => RenameKind::FaultSet,
+            Kind::Sds => RenameKind::Sds,
+            Kind::Sdc => RenameKind::Sdc,
+            Kind::Volume => {
+                let request = pb::RenameRequest { request: None, name, new_name };
+                return change!(self.caller, AdminClient.rename_volume(request)).map(drop).map_err(taken);
+            }
+            Kind::System | Kind::Device | Kind::VTree | Kind::SnapshotPolicy | Kind::SnapshotGroup | Kind::Mdm => {
+                return Err(Error::unsupported(format_args!("renaming a {}", id.kind)));
+            }
+        };
+        let request = pb::RenameObjectRequest { request: None, kind: kind.into(), name, new_name };
+        change!(self.caller, TopologyClient.rename(request)).map(drop).map_err(taken)
+    }
+
+    pub(super) async fn remove(&self, id: Id) -> Result<()> {
+        let request = pb::DeleteRequest { request: None, name: id.reference() };
+        Ok(match id.kind {
+            Kind::ProtectionDomain => change!(self.caller, AdminClient.delete_domain(request)).map(drop),
+            Kind::StoragePool => change!(self.caller, AdminClient.delete_pool(request)).map(drop),
+            Kind::FaultSet => change!(self.caller, TopologyClient.delete_fault_set(request)).map(drop),
+            Kind::Sds => change!(self.caller, AdminClient.delete_sds(request)).map(drop),
+            Kind::Sdc => change!(self.caller, AdminClient.delete_sdc(request)).map(drop),
+            Kind::Volume => change!(self.caller, AdminClient.delete_volume(request)).map(drop),
+            Kind::Device => {
+                let device_id = id.number.try_into().map_err(|_| Error::not_found(id.kind))?;
+                let request = pb::RemoveDeviceRequest { request: None, device_id };
+                change!(self.caller, TopologyClient.remove_device(request)).map(drop)
+            }
+            Kind::SnapshotPolicy => {
+                let request = pb::DeleteScheduleRequest { request: None, schedule: id.reference() };
+                change!(self.caller, SnapshotsClient.delete_schedule(request)).map(drop)
+            }
+            Kind::System | Kind::VTree | Kind::SnapshotGroup | Kind::Mdm => {
+                return Err(Error::unsupported(format_args!("removing a {}", id.kind)));
+            }
+        }?)
+    }
+}
+
+fn domain(params: &Params) -> Result<String> {
+    params.id("protectionDomainId", Kind::ProtectionDomain).map(Id::reference)
+}
+
+/// The addresses of `sdsIpList`, with commas between them.
+fn sds_ips(entries: Vec<Params>) -> Result<String> {
+    let ip = |entry: Params| {
+        let entry: Params = entry.get("SdsIp")?.unwrap_or(entry);
+        entry.word("role", &["all"])?;
+        let ip = entry.need::<String>("ip")?.parse::<IpAddr>();
+        ip.map(|ip| ip.to_string()).map_err(|_| Error::malformed("ip must be an IP address"))
+    };
+    Ok(entries.into_iter().map(ip).collect::<Result<Vec<_>>>()?.join(","))
+}

@@ -1,0 +1,93 @@
+//! Creating, growing and removing volumes, and their access limit.
+
+use std::collections::BTreeSet;
+
+use pflex_proto::pb::{self, admin_client::AdminClient, properties_client::PropertiesClient};
+
+use crate::{
+    cluster::change,
+    gateway::{
+        Error, Result,
+        call::Call,
+        id::{Id, Kind},
+        params::{Params, missing},
+    },
+    show,
+};
+
+const KIB: u64 = 1 << 10;
+const GIB: u64 = 1 << 30;
+/// PowerFlex rounds sizes up to this, and Cinder and the CSI driver count on it.
+const GRANULARITY: u64 = 8 * GIB;
+
+impl Call {
+    pub(super) async fn create_volume(&self, name: String, params: &Params) -> Result<Id> {
+        let size_bytes = match params.get("volumeSizeInKb")? {
+            Some(kib) => rounded(kib, KIB)?,
+            None => rounded(params.need("volumeSizeInGb")?, GIB)?,
+        };
+        let pool = params.id("storagePoolId", Kind::StoragePool)?.reference();
+        let request = pb::CreateVolumeRequest { name, pool, size_bytes, ..Default::default() };
+        Ok(Kind::Volume.id(change!(self.caller, AdminClient.create_volume(request))?.id))
+    }
+
+    pub(super) async fn resize(&self, id: Id, params: &Params) -> Result<()> {
+        let size_bytes = rounded(params.need("sizeInGB")?, GIB)?;
+        let volume = self.volume(id).await?;
+        if volume.frozen && size_bytes > volume.size_bytes {
+            // Only a writable snapshot can grow. The access limit keeps it read-only for clients.
+            self.limit_access(id, true).await?;
+            self.make_writable(id).await?;
+        }
+        let request = pb::ResizeVolumeRequest { request: None, name: id.reference(), size_bytes };
+        change!(self.caller, AdminClient.resize_volume(request))?;
+        Ok(())
+    }
+
+    pub(super) async fn set_access_limit(&self, id: Id, params: &Params) -> Result<()> {
+        let read_only = params.read_only("accessModeLimit")?.ok_or_else(|| missing("accessModeLimit"))?;
+        if !read_only && self.volume(id).await?.frozen {
+            self.make_writable(id).await?;
+        }
+        self.limit_access(id, read_only).await
+    }
+
+    pub(super) async fn limit_access(&self, id: Id, read_only: bool) -> Result<()> {
+        let request = pb::SetAccessLimitRequest { request: None, volume: id.reference(), read_only };
+        change!(self.caller, PropertiesClient.set_access_limit(request))?;
+        Ok(())
+    }
+
+    pub(super) async fn remove_volumes(&self, id: Id, params: &Params) -> Result<()> {
+        let modes = ["ONLY_ME", "INCLUDING_DESCENDANTS", "DESCENDANTS_ONLY", "WHOLE_VTREE"];
+        let mode = params.word("removeMode", &modes)?.unwrap_or("ONLY_ME");
+        if mode == "ONLY_ME" {
+            return self.remove(id).await;
+        }
+        let (root, mut doomed, properties) =
+            tokio::try_join!(self.volume(id), self.volumes(), self.properties(Kind::Volume, None))?;
+        doomed.retain(|volume| volume.vtree_id == root.vtree_id);
+        // The list is in the order of ids, so an ancestor comes before its snapshots.
+        let mut family = BTreeSet::from([id]);
+        for volume in &doomed {
+            if mode == "WHOLE_VTREE" || properties.ancestor(volume).is_some_and(|ancestor| family.contains(&ancestor)) {
+                family.insert(Kind::Volume.id(volume.id));
+            }
+        }
+        doomed.retain(|it| family.contains(&Kind::Volume.id(it.id)) && !(id.is(it.id) && mode == "DESCENDANTS_ONLY"));
+        if let Some(kept) = doomed.iter().find(|it| !it.mappings.is_empty() || it.protected_until_ms > show::now_ms()) {
+            return Err(Error::refused(format!("Volume {} is mapped or secure; nothing was removed", kept.name)));
+        }
+        // Descendants first and the named volume last, so that a call that fails half-way can be repeated.
+        doomed.sort_by_key(|volume| (id.is(volume.id), std::cmp::Reverse(volume.id)));
+        for volume in doomed {
+            self.remove(Kind::Volume.id(volume.id)).await.or_else(Error::unless_volume_is_gone)?;
+        }
+        Ok(())
+    }
+}
+
+fn rounded(count: u64, unit: u64) -> Result<u64> {
+    let bytes = count.checked_mul(unit).and_then(|bytes| bytes.checked_next_multiple_of(GRANULARITY));
+    bytes.ok_or_else(|| Error::refused("The size is over the limit of 1 PiB"))
+}

@@ -1,0 +1,127 @@
+//! Errors in the form of a PowerFlex gateway. Clients compare some of the codes and messages, which are all in this file.
+
+use axum::{
+    Json,
+    http::StatusCode,
+    response::{IntoResponse, Response},
+};
+use pflex_common::mdm::MdmError;
+use pflex_proto::status::Reason;
+use serde_json::json;
+
+use super::id::Kind;
+use crate::cluster::explain;
+
+pub(super) type Result<T> = std::result::Result<T, Error>;
+
+/// The `errorCode` of an answer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Code {
+    IllegalSyntax = 0,
+    Other = 1,
+    NoSuchVolume = 79,
+    AlreadyMapped = 81,
+    NotMapped = 84,
+    TooManySnapshots = 182,
+    AlreadyMappedV4 = 4037,
+    NotMappedV4 = 4039,
+}
+
+/// A request that failed.
+#[derive(Clone, Debug)]
+pub(super) struct Error {
+    status: StatusCode,
+    code: Code,
+    message: String,
+    /// Set if the MDM refused it.
+    reason: Option<Reason>,
+}
+
+impl Error {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, code: Code::Other, message: message.into(), reason: None }
+    }
+
+    /// PowerFlex answers every refusal with status 500.
+    pub(super) fn refused(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+
+    pub(super) fn malformed(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    pub(super) fn unauthorized(why: &str) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, format!("Unauthorized: {why}"))
+    }
+
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    pub(super) fn unsupported(what: impl std::fmt::Display) -> Self {
+        Self::refused(format!("pflex does not support {what}"))
+    }
+
+    pub(super) fn not_found(kind: Kind) -> Self {
+        if kind == Kind::Volume {
+            return Self::refused("Could not find the volume").with_code(Code::NoSuchVolume);
+        }
+        Self::refused(format!("Could not find the {kind}"))
+    }
+
+    pub(super) fn with_code(self, code: Code) -> Self {
+        Self { code, ..self }
+    }
+
+    /// Gives it this code if the MDM refused for this reason.
+    pub(super) fn code_for(self, reason: Reason, code: Code) -> Self {
+        if self.reason == Some(reason) { self.with_code(code) } else { self }
+    }
+
+    /// For the removal of a volume that somebody else may have removed already.
+    pub(super) fn unless_volume_is_gone(self) -> Result<()> {
+        if self.code == Code::NoSuchVolume { Ok(()) } else { Err(self) }
+    }
+
+    /// For a call that gives an object a name.
+    pub(super) fn naming(self, kind: Kind) -> Self {
+        if self.reason != Some(Reason::AlreadyExists) {
+            return self;
+        }
+        if kind == Kind::Volume {
+            return Self::refused("Volume name already in use. Please use a different name.");
+        }
+        Self::refused(format!("{kind} name already in use; names are unique across all domains: {}", self.message))
+    }
+}
+
+impl From<MdmError> for Error {
+    fn from(error: MdmError) -> Self {
+        let (message, reason) = (explain(&error), error.reason());
+        let status = match reason {
+            // The MDM calls an object by its id only if there is none with that id.
+            Some(Reason::NotFound) if message.starts_with("volume id:") => return Self::not_found(Kind::Volume),
+            Some(Reason::NotLoggedIn) => return Self::unauthorized(&message),
+            Some(Reason::NotAllowed) => StatusCode::FORBIDDEN,
+            Some(Reason::Overloaded | Reason::NoQuorum | Reason::NotLeader) => StatusCode::SERVICE_UNAVAILABLE,
+            None if error.code() == Some(tonic::Code::Unimplemented) => {
+                return Self::unavailable("The MDM leader runs a release without this API; upgrade the MDMs first");
+            }
+            None => StatusCode::SERVICE_UNAVAILABLE,
+            Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self { reason, ..Self::new(status, message) }
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        let code = self.code as u32;
+        let mut body = json!({ "message": self.message, "httpStatusCode": self.status.as_u16(), "errorCode": code });
+        if self.code == Code::TooManySnapshots {
+            body["details"] = json!([{ "error": "TOO_MANY_SNAPS", "rc": code, "errorMessage": self.message }]);
+        }
+        (self.status, Json(body)).into_response()
+    }
+}

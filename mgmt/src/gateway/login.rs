@@ -1,0 +1,212 @@
+//! Logins. PyPowerFlex logs in twice for each call, and the cluster needs tens of milliseconds to hash a password. So all logins of
+//! a user share one console session, and a password that the cluster has accepted is recognised without hashing it again.
+//!
+//! That shortcut holds only while the cluster confirms the session, which a new password, another role or disabling ends. It holds
+//! only for addresses whose last attempt was right, so guesses always meet the cluster's slow-down.
+
+use std::{
+    collections::{HashMap, HashSet},
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use axum::http::{HeaderMap, header};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use pflex_common::mdm::MdmError;
+use pflex_proto::{
+    pb::{WhoAmIRequest, users_client::UsersClient},
+    token::equal_in_constant_time,
+};
+use ring::hmac;
+use tokio::sync::OwnedRwLockReadGuard;
+
+use super::{
+    Error, Result,
+    call::{Call, PATIENCE},
+    token::{LIFE_MS, LoggedOut, Serial, Token},
+};
+use crate::{
+    cluster::{Caller, ask, is_logged_out},
+    login::{Credentials, LoginError, Session, Tokens},
+    show,
+    web::App,
+};
+
+/// Users, and addresses of each. Beyond it all are forgotten, which costs each one hash.
+const MOST_REMEMBERED: usize = 1_024;
+
+pub(super) struct Logins {
+    /// Random, for the digests of passwords.
+    key: hmac::Key,
+    accepted: Mutex<HashMap<String, Accepted>>,
+    logged_out: Mutex<LoggedOut>,
+}
+
+/// A user's password that the cluster has accepted.
+struct Accepted {
+    digest: hmac::Tag,
+    session: [u8; 32],
+    addresses: HashSet<IpAddr>,
+}
+
+impl Logins {
+    pub(super) fn new() -> Self {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
+        Self { key, accepted: Mutex::default(), logged_out: Mutex::default() }
+    }
+
+    /// Returns a new token.
+    pub(super) async fn login(&self, app: &App, user: String, password: String, from: IpAddr) -> Result<String> {
+        if user.is_empty() {
+            return Err(Error::unauthorized("send a user and a password"));
+        }
+        let digest = hmac::sign(&self.key, password.as_bytes());
+        let session = match confirmed(app, self.recognise(&user, digest, from)).await? {
+            Some(session) => session,
+            None => {
+                let opened = open(app, Credentials::Password { user: user.clone(), password }, from).await?;
+                self.share(app, user, digest, opened, from).await?
+            }
+        };
+        let serial = Serial { expires_ms: show::now_ms() + LIFE_MS, nonce: rand::random() };
+        // The session's cookie was thrown away, so no page ever shows this secret.
+        Ok(Token { session: session.hash, serial }.signed(&session.csrf))
+    }
+
+    /// Ends this token. The user's other tokens stay valid.
+    pub(super) async fn logout(&self, app: &App, token: &str) -> Result<()> {
+        let (_, serial) = self.verify(app, token).await?;
+        locked(&self.logged_out).add(serial, show::now_ms());
+        Ok(())
+    }
+
+    /// Begins a request of the token's user.
+    pub(super) async fn admit(&self, app: &Arc<App>, token: &str) -> Result<Call> {
+        let (session, _) = self.verify(app, token).await?;
+        let (caller, held) = caller(app, &session).await?;
+        if !session.goes_on().await {
+            return Err(ended());
+        }
+        Ok(Call { app: Arc::clone(app), caller, role: session.role, _token: held })
+    }
+
+    async fn verify(&self, app: &App, text: &str) -> Result<(Arc<Session>, Serial)> {
+        let is_live = |token: &Token| !locked(&self.logged_out).has_ended(token.serial, show::now_ms());
+        let token = Token::claimed(text).filter(is_live).ok_or_else(ended)?;
+        let session = app.sessions.find_by_hash(token.session, false).await.ok_or_else(ended)?;
+        if !equal_in_constant_time(token.signed(&session.csrf).as_bytes(), text.as_bytes()) {
+            return Err(ended());
+        }
+        // Only a genuine token counts as activity.
+        Ok((app.sessions.find_by_hash(token.session, true).await.ok_or_else(ended)?, token.serial))
+    }
+
+    fn recognise(&self, user: &str, digest: hmac::Tag, from: IpAddr) -> Option<[u8; 32]> {
+        let mut all = locked(&self.accepted);
+        let accepted = all.get_mut(user)?;
+        if !equal_in_constant_time(accepted.digest.as_ref(), digest.as_ref()) {
+            accepted.addresses.remove(&from);
+        }
+        accepted.addresses.contains(&from).then_some(accepted.session)
+    }
+
+    /// The session for a user whom the cluster has just accepted. An earlier one is preferred: the cluster keeps 32 logins of a
+    /// user, and more hosts than that would end one another's.
+    async fn share(
+        &self,
+        app: &App,
+        user: String,
+        digest: hmac::Tag,
+        opened: Arc<Session>,
+        from: IpAddr,
+    ) -> Result<Arc<Session>> {
+        let is_same = |accepted: &&Accepted| equal_in_constant_time(accepted.digest.as_ref(), digest.as_ref());
+        let earlier = locked(&self.accepted).get(&user).filter(is_same).map(|accepted| accepted.session);
+        let session = match confirmed(app, earlier).await? {
+            Some(earlier) => {
+                app.sessions.logout(&opened).await;
+                earlier
+            }
+            None => opened,
+        };
+        let mut all = locked(&self.accepted);
+        let before = all.remove(&user).filter(|it| it.session == session.hash && it.addresses.len() < MOST_REMEMBERED);
+        let mut addresses = before.map(|before| before.addresses).unwrap_or_default();
+        addresses.insert(from);
+        if all.len() >= MOST_REMEMBERED {
+            all.clear();
+        }
+        all.insert(user, Accepted { digest, session: session.hash, addresses });
+        Ok(session)
+    }
+}
+
+/// The user and the secret of `Authorization`. The secret is a password at login and a token anywhere else.
+pub(super) fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
+    let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("Bearer") {
+        return Some((String::new(), value.trim().to_owned()));
+    }
+    let bytes = STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("Basic"))?;
+    // Python's requests encodes them as Latin-1.
+    let text =
+        String::from_utf8(bytes).unwrap_or_else(|error| error.into_bytes().into_iter().map(char::from).collect());
+    text.split_once(':').map(|(user, secret)| (user.to_owned(), secret.to_owned()))
+}
+
+/// Has the cluster check a password.
+async fn open(app: &App, credentials: Credentials, from: IpAddr) -> Result<Arc<Session>> {
+    let cookie = app.sessions.login(&app.mdm, credentials, from).await.map_err(|error| match error {
+        LoginError::Refused(_) | LoginError::NoUsers => Error::unauthorized(&error.to_string()),
+        LoginError::Busy | LoginError::Unreachable(_) | LoginError::Store(_) => Error::unavailable(error.to_string()),
+    })?;
+    app.sessions.find(&cookie, true).await.ok_or_else(ended)
+}
+
+/// The session with this hash, if the cluster still knows it at this moment.
+async fn confirmed(app: &App, hash: Option<[u8; 32]>) -> Result<Option<Arc<Session>>> {
+    let Some(hash) = hash else { return Ok(None) };
+    let Some(session) = app.sessions.find_by_hash(hash, true).await else { return Ok(None) };
+    let (caller, _held) = match caller(app, &session).await {
+        Err(error) if is_logged_out(&error) => return Ok(None),
+        other => other?,
+    };
+    let who = ask!(caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    Ok((who.role() == session.role).then_some(session))
+}
+
+/// Calls as the session's user, for as long as the guard is held.
+async fn caller(app: &App, session: &Session) -> std::result::Result<(Caller, OwnedRwLockReadGuard<Tokens>), MdmError> {
+    // Stored without the guard: storing takes the same lock, behind any request that waits to renew the token.
+    let renewed = session.caller(false).await?.2;
+    if renewed {
+        app.sessions.keep(session).await;
+    }
+    let (caller, held, _) = session.caller(true).await?;
+    Ok((caller.with_patience(PATIENCE), held))
+}
+
+fn ended() -> Error {
+    Error::unauthorized("the token is missing, wrong or has ended; log in again")
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no code panics while it holds this lock")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guess_is_never_confirmed_by_the_shortcut() {
+        let logins = Logins::new();
+        let (here, there) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
+        let [right, wrong] = ["right", "wrong"].map(|password| hmac::sign(&logins.key, password.as_bytes()));
+        let accepted = Accepted { digest: right, session: [1; 32], addresses: [here].into() };
+        locked(&logins.accepted).insert("alice".into(), accepted);
+        let attempts = [(wrong, there), (right, there), (right, here), (wrong, here), (right, here)];
+        let recognised = attempts.map(|(digest, from)| logins.recognise("alice", digest, from).is_some());
+        assert_eq!(recognised, [false, false, true, false, false]);
+    }
+}

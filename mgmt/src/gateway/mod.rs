@@ -1,0 +1,104 @@
+//! The REST API of a Dell PowerFlex gateway, so that automation written for one works with this cluster (`docs/powerflex.md`).
+//!
+//! Reading order: without I/O [`error`], [`id`], [`name`], [`params`], [`route`] and [`token`]; then [`login`], [`call`] (one
+//! request of one user), [`read`] and [`change`].
+//!
+//! Invariants:
+//! - Objects are read from the MDM leader and changed by id, with the token of the user. The gateway keeps no copy of them.
+//! - A setting is carried out, holds already, or is refused. None is accepted and forgotten.
+//! - Every error is JSON.
+
+mod call;
+mod change;
+mod error;
+mod id;
+mod login;
+mod name;
+mod params;
+mod read;
+mod revocations;
+mod route;
+mod token;
+
+use std::sync::Arc;
+
+use axum::{
+    Json,
+    extract::Request,
+    http::StatusCode,
+    response::{IntoResponse as _, Response},
+};
+use serde_json::json;
+use tokio::sync::{OnceCell, Semaphore};
+
+use self::{
+    error::{Error, Result},
+    params::Params,
+    route::Route,
+};
+use crate::web::{App, Browser};
+pub(crate) use route::is_gateway_path;
+
+/// Enough for a group of 1,024 snapshots, or the ids of 10,000 volumes.
+const MOST_BODY_BYTES: usize = 256 << 10;
+/// Requests in progress. They outlive their connections, so the limit on those does not bound them.
+const MOST_REQUESTS: usize = 1_024;
+
+/// What the gateway keeps between requests, in memory only.
+pub(crate) struct Gateway {
+    /// What `/api/version` says.
+    version: String,
+    /// The id of the System, once it has been read.
+    system_id: OnceCell<id::Id>,
+    logins: login::Logins,
+    revocations: revocations::Revocations,
+    requests: Semaphore,
+}
+
+impl Gateway {
+    pub(crate) fn new(version: String) -> Self {
+        Self {
+            version,
+            system_id: OnceCell::new(),
+            logins: login::Logins::new(),
+            revocations: revocations::Revocations::default(),
+            requests: Semaphore::new(MOST_REQUESTS),
+        }
+    }
+}
+
+/// Answers a request for a path of [`is_gateway_path`].
+pub(crate) async fn serve(app: Arc<App>, client: Browser, request: Request) -> Response {
+    // In a task of its own, so that a client that hangs up does not stop a change between two of its steps.
+    let answered = tokio::spawn(answer(app, client, request)).await;
+    answered.unwrap_or_else(|_| Err(Error::refused("The request failed; see the log of the console"))).into_response()
+}
+
+async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Response> {
+    let (head, body) = request.into_parts();
+    let body = axum::body::to_bytes(body, MOST_BODY_BYTES).await;
+    let body = body.map_err(|_| Error::malformed(format!("The body is cut off or over {MOST_BODY_BYTES} bytes")))?;
+    let Gateway { version, logins, requests, .. } = &app.gateway;
+    let _place = requests.try_acquire().map_err(|_| Error::unavailable("Too many requests at once; try again"))?;
+    let route = Route::parse(&head.method, head.uri.path())?;
+    // goscaleio sends some GETs with a body, which means nothing.
+    let params = if head.method.is_safe() { Params::default() } else { Params::parse(&body)? };
+    let (user, secret) = login::credentials(&head.headers).unwrap_or_default();
+    let value = match route {
+        Route::Login => json!(logins.login(&app, user, secret, client.address).await?),
+        Route::RestLogin => {
+            let token = logins.login(&app, params.need("username")?, params.need("password")?, client.address).await?;
+            let expires_in = token::LIFE_MS / 1_000;
+            json!({ "access_token": token, "refresh_token": token, "token_type": "Bearer", "expires_in": expires_in })
+        }
+        Route::Logout => logins.logout(&app, &secret).await.map(|()| json!({}))?,
+        Route::RestLogout => {
+            logins.logout(&app, &params.get("refresh_token")?.unwrap_or(secret)).await?;
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+        Route::Version => logins.admit(&app, &secret).await.map(|_| json!(version))?,
+        Route::Read(query) => logins.admit(&app, &secret).await?.read(query, &params).await?,
+        Route::Change(change) => logins.admit(&app, &secret).await?.change(change, &params).await?,
+    };
+    Ok(Json(value).into_response())
+}

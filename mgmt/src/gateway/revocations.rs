@@ -1,0 +1,108 @@
+//! Mappings whose rights are being taken away.
+//!
+//! While a storage server is cut off, IO of an unmapped client can pass there for up to 70 s (S20). PowerFlex has no answer for
+//! that, and its clients take a mapping that is not listed for gone. So the old mapping stays listed until that time is over, and a
+//! repeated call joins the wait.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use pflex_proto::pb::{AwaitRevocationRequest, Mapping, MappingReply, properties_client::PropertiesClient};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{
+    Error, Result,
+    call::PATIENCE,
+    id::{Id, Kind},
+};
+use crate::cluster::{Caller, ask};
+
+/// Each has a task that asks the leader about once a second.
+const MOST_PENDING: usize = 4_096;
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// By volume and client: the old mapping, and a channel that closes at the end.
+type Table = BTreeMap<(Id, Id), (Mapping, watch::Sender<()>)>;
+
+#[derive(Clone, Default)]
+pub(super) struct Revocations(Arc<Mutex<Table>>);
+
+/// An entry of the table, until it is dropped.
+pub(super) struct Pending {
+    all: Revocations,
+    key: (Id, Id),
+}
+
+impl Revocations {
+    /// To be called before the MDM is asked, so that there is no moment in which the mapping is not listed.
+    pub(super) fn begin(&self, volume: Id, mapping: Mapping) -> Result<Pending> {
+        let (key, mut table) = ((volume, Kind::Sdc.id(mapping.sdc_id)), self.table());
+        if table.len() >= MOST_PENDING || table.contains_key(&key) {
+            return Err(Error::unavailable("Other changes of mappings are in progress; try again"));
+        }
+        table.insert(key, (mapping, watch::Sender::new(())));
+        Ok(Pending { all: self.clone(), key })
+    }
+
+    /// The old mappings of a volume that may still be in force.
+    pub(super) fn of(&self, volume: Id) -> Vec<Mapping> {
+        self.table().range(keys_of(volume)).map(|(_, (mapping, _))| *mapping).collect()
+    }
+
+    /// Waits until the revocations that a volume has now are over, but not for longer than clients wait.
+    pub(super) async fn wait(&self, volume: Id) -> Result<()> {
+        let ends: Vec<_> = self.table().range(keys_of(volume)).map(|(_, (_, end))| end.subscribe()).collect();
+        let over = async {
+            for mut end in ends {
+                while end.changed().await.is_ok() {}
+            }
+        };
+        timeout(PATIENCE.deadline, over).await.map_err(|_| {
+            Error::unavailable(
+                "A storage server cannot be reached and may admit IO of the old mapping for up to 70 s; repeat the call",
+            )
+        })
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().expect("no code panics while it holds this lock")
+    }
+}
+
+impl Pending {
+    /// Keeps the entry until every server has confirmed the change, or the last old token has expired.
+    pub(super) fn follow(self, console: Caller, reply: &MappingReply) {
+        let left = Duration::from_millis(reply.pending_until_log_ms.saturating_sub(reply.log_time_ms));
+        if !left.is_zero() {
+            tokio::spawn(timeout(left, self.until_confirmed(console)));
+        }
+    }
+
+    async fn until_confirmed(self, console: Caller) {
+        let mut request = AwaitRevocationRequest { volume_id: self.key.0.number, revision: 0 };
+        loop {
+            match ask!(console, PropertiesClient.await_revocation(request)) {
+                Ok(reply) if reply.waiting_for.is_empty() => return,
+                Ok(reply) => request.revision = reply.revision,
+                Err(error) => tracing::debug!("a revocation is not confirmed yet: {error}"),
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        self.all.table().remove(&self.key);
+    }
+}
+
+fn keys_of(volume: Id) -> std::ops::RangeInclusive<(Id, Id)> {
+    (volume, Kind::Sdc.id(u64::MIN))..=(volume, Kind::Sdc.id(u64::MAX))
+}

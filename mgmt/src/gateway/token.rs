@@ -1,0 +1,85 @@
+//! The gateway's tokens. Clients make one for each call and leave many behind, so they are signed instead of stored.
+//!
+//! A token is base64 of: a version byte, the hash of a console session (32 bytes), its expiry in milliseconds since 1970 and a
+//! random number (8 bytes each), and an HMAC of all that under a secret of the session. So it ends with the session at the latest.
+
+use std::collections::BTreeSet;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use ring::hmac;
+
+pub(super) const LIFE_MS: u64 = 3_600_000;
+const VERSION: u8 = 1;
+/// An hour of 290 logouts a second, in about 30 MiB.
+const MOST_LOGGED_OUT: usize = 1 << 20;
+
+/// Tells one token from all others. Ordered by expiry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) struct Serial {
+    pub(super) expires_ms: u64,
+    pub(super) nonce: u64,
+}
+
+/// What a token claims.
+pub(super) struct Token {
+    pub(super) session: [u8; 32],
+    pub(super) serial: Serial,
+}
+
+impl Token {
+    pub(super) fn signed(&self, secret: &str) -> String {
+        let Serial { expires_ms, nonce } = self.serial;
+        let mut bytes = [&[VERSION][..], &self.session, &expires_ms.to_be_bytes(), &nonce.to_be_bytes()].concat();
+        let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), &bytes);
+        bytes.extend(signature.as_ref());
+        URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    /// The claims are true only if signing them gives the same text.
+    pub(super) fn claimed(text: &str) -> Option<Self> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let (session, rest) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
+        let (expires_ms, rest) = rest.split_first_chunk()?;
+        let (expires_ms, nonce) = (u64::from_be_bytes(*expires_ms), u64::from_be_bytes(*rest.first_chunk()?));
+        Some(Self { session: *session, serial: Serial { expires_ms, nonce } })
+    }
+}
+
+/// Tokens that were logged out and have not expired yet.
+#[derive(Default)]
+pub(super) struct LoggedOut<const MOST: usize = MOST_LOGGED_OUT> {
+    serials: BTreeSet<Serial>,
+    /// Every token up to this one has ended. When the set is full, the oldest tokens end early instead of coming back to life.
+    floor: Serial,
+}
+
+impl<const MOST: usize> LoggedOut<MOST> {
+    pub(super) fn add(&mut self, serial: Serial, now_ms: u64) {
+        self.serials.insert(serial);
+        while self.serials.first().is_some_and(|oldest| oldest.expires_ms <= now_ms) {
+            self.serials.pop_first();
+        }
+        if self.serials.len() > MOST {
+            self.floor = self.floor.max(self.serials.pop_first().unwrap_or_default());
+        }
+    }
+
+    pub(super) fn has_ended(&self, serial: Serial, now_ms: u64) -> bool {
+        serial.expires_ms <= now_ms || serial <= self.floor || self.serials.contains(&serial)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_ends_by_time_or_logout_and_never_returns() {
+        let serial = |expires_ms| Serial { expires_ms, nonce: 7 };
+        let mut out = LoggedOut::<2>::default();
+        assert!(!out.has_ended(serial(100), 99) && out.has_ended(serial(100), 100));
+        [100, 200, 300].into_iter().for_each(|ms| out.add(serial(ms), 0));
+        assert_eq!([100, 150, 200, 300].map(|ms| out.has_ended(serial(ms), 0)), [true, false, true, true]);
+        assert_eq!(out.serials.len(), 2);
+    }
+}
