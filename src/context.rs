@@ -160,7 +160,7 @@ impl ContextFile {
             Failure::new(Exit::Usage, format!("context file {}: {why}", path.display()))
                 .remedy("mend it, remove it, or give --mdm")
         };
-        let text = String::from_utf8(bytes).map_err(|_| damaged("not UTF-8".to_owned()))?;
+        let text = crate::text_file::decode(&bytes).map_err(damaged)?;
         toml::from_str(&text).map_err(|error| damaged(error.message().to_owned()))
     }
 

@@ -76,7 +76,9 @@ impl Login {
 /// What goes with each call to these MDMs.
 pub(crate) async fn token(mdm: &MdmClient, patience: Patience) -> Result<Option<Bearer>, Failure> {
     if let Some(key) = env::var(VARIABLE).ok().filter(|key| !key.is_empty()) {
-        let key = key.trim().parse().map_err(|error| Failure::new(Exit::Usage, format!("{VARIABLE}: {error}")))?;
+        let key = crate::text_file::secret(&key)?
+            .parse()
+            .map_err(|error| Failure::new(Exit::Usage, format!("{VARIABLE}: {error}")))?;
         return Ok(Some(key));
     }
     // Without a home there is no login, and none may be needed.

@@ -18,7 +18,9 @@ mod options;
 mod output;
 mod password;
 mod probe;
+mod setup;
 mod target;
+mod text_file;
 mod trace;
 mod units;
 

@@ -32,6 +32,15 @@ pub(crate) fn parse_volume_size(text: &str) -> Result<u64, String> {
     Ok(bytes)
 }
 
+/// A host without a port, ready to have one appended: an IPv6 address gets its brackets.
+pub(crate) fn parse_host(text: &str) -> Result<String, String> {
+    let host = if text.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{text}]") } else { text.to_owned() };
+    match format!("{host}:1").parse::<pflex_common::net::Endpoint>() {
+        Ok(_) => Ok(host),
+        Err(_) => Err("give a host name or an IP address, without a port".to_owned()),
+    }
+}
+
 /// A duration above zero: `2s`, `500ms`, `1m`; a bare number is seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     match scaled(text, &TIME_UNITS) {

@@ -40,11 +40,14 @@ fn the_store_of_an_mdm_is_made_once() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     let sample = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/mdm.toml")).unwrap();
-    let here = sample.replace("/var/lib/pflex/mdm1", &home.join("mdm1").display().to_string());
+    let here = sample.replace("/var/lib/pflex/mdm", &home.join("mdm1").display().to_string());
     // Nobody answers there: the members of a new cluster do not run yet.
     let (config, nowhere) = (home.join("mdm.toml"), format!("127.0.0.1:{}", closed_port()));
     std::fs::write(&config, here.replace("10.0.0.", "127.0.0.").replace("127.0.0.1:8001", &nowhere)).unwrap();
     let init = format!("cluster init --config {}", config.display());
+    refused(home, &init, 2, &["`cluster`", "all-zero"]);
+    let own_id = std::fs::read_to_string(&config).unwrap().replace("cluster = \"0000", "cluster = \"1234");
+    std::fs::write(&config, own_id).unwrap();
     let made = pflex(home, &format!("{init} -o json"));
     assert_eq!(made.status.code(), Some(0), "{}", text(&made.stderr));
     let row: serde_json::Value = serde_json::from_slice(&made.stdout).expect("JSON");

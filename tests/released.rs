@@ -13,9 +13,8 @@ use std::{
 
 use pflex_jepsen::nbd::NbdClient;
 
-/// Where the samples were made, and their port offset: below those of the other tests.
+/// Where the samples were made, by `scripts/released-sample.sh`.
 const MADE_IN: &str = "/tmp/released";
-const PORT_OFFSET: u16 = 4_321;
 const MIB: usize = 1 << 20;
 
 fn unpack(sample: &str, into: &Path) {
@@ -32,28 +31,70 @@ fn unpack(sample: &str, into: &Path) {
 }
 
 #[test]
-fn a_cluster_of_a_released_build_goes_on_with_all_that_it_has() {
-    let (home, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    unpack("c8eaa07.tar.gz", dir.path());
-    let pflex = |words: &str| -> Output {
+fn a_cluster_of_the_first_release_goes_on() {
+    goes_on("15f8ebe", 4_351, "");
+}
+
+#[test]
+fn a_cluster_of_the_first_build_with_users_goes_on() {
+    goes_on("c8eaa07", 4_321, "ada\n");
+}
+
+#[test]
+fn a_cluster_of_the_last_release_goes_on() {
+    goes_on("5d8332d", 4_381, "ada\n");
+}
+
+struct Sample {
+    home: tempfile::TempDir,
+    dir: tempfile::TempDir,
+}
+
+impl Sample {
+    fn run(&self, words: &str) -> Output {
+        let words = words.replace("DIR", self.dir.path().to_str().unwrap());
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
-        command.args(words.split(' ')).env_clear().env("HOME", home.path()).output().unwrap()
+        command.args(words.split(' ')).env_clear().env("HOME", self.home.path()).output().unwrap()
+    }
+
+    fn expect(&self, status: i32, words: &str) -> String {
+        let output = self.run(words);
+        assert_eq!(output.status.code(), Some(status), "{words}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+}
+
+impl Drop for Sample {
+    fn drop(&mut self) {
+        self.run("down --dir DIR");
+    }
+}
+
+/// The sample has all that it had, takes today's formats, and has all of it again after a restart. Its port offset is below those of
+/// the other tests.
+fn goes_on(commit: &str, port_offset: u16, users: &str) {
+    let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
+    unpack(&format!("{commit}.tar.gz"), sample.dir.path());
+    let start_and_compare = |written: &[u8]| {
+        sample.expect(0, "up --no-mgmt --dir DIR");
+        let address = SocketAddr::from(([127, 0, 0, 1], 8_005 + port_offset));
+        let mut disk = NbdClient::open(address, "demo", Duration::from_secs(60)).unwrap();
+        let mut read = vec![0; written.len()];
+        disk.read(0, &mut read).unwrap();
+        assert!(read == written, "what was written is not there");
+        assert_eq!(sample.expect(0, "user list -o name"), users);
+        disk
     };
-    let dir = dir.path().to_str().unwrap();
-    let up = pflex(&format!("up --no-mgmt --dir {dir}"));
-    let address = SocketAddr::from(([127, 0, 0, 1], 8_005 + PORT_OFFSET));
-    let found = up.status.success().then(|| {
-        let mut disk = NbdClient::open(address, "demo", Duration::from_secs(60));
-        let mut read = vec![0; 5 * MIB];
-        let done = disk.as_mut().map(|disk| disk.read(0, &mut read));
-        (format!("{done:?}"), read, pflex("user list -o name"))
-    });
-    let down = pflex(&format!("down --dir {dir}"));
-    let (done, read, users) = found.unwrap_or_else(|| panic!("{}", String::from_utf8_lossy(&up.stderr)));
     let mut written = vec![0; 5 * MIB];
     written[MIB..4 * MIB].fill(0x42);
     written[2 * MIB..2 * MIB + 4096].fill(0x43);
-    assert!(read == written, "what was written is not there: {done}");
-    assert_eq!(String::from_utf8_lossy(&users.stdout), "ada\n");
-    assert!(down.status.success());
+    let mut disk = start_and_compare(&written);
+    sample.expect(0, "cluster upgrade-check --to 0.1.0 --wait");
+
+    sample.expect(0, "snapshot create demo@upgraded");
+    written[MIB..MIB + 4096].fill(0x44);
+    disk.write(MIB as u64, &[0x44; 4096], true).unwrap();
+    sample.expect(0, "down --dir DIR");
+    start_and_compare(&written);
+    assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains("features of format 8"));
 }

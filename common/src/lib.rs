@@ -18,6 +18,7 @@ pub mod net;
 pub mod registration;
 pub mod shutdown;
 pub mod size;
+pub mod startup;
 pub mod telemetry;
 pub mod tls;
 pub mod volume_key;

@@ -80,6 +80,7 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
         mdm.set_token(Some(&key)).await;
     }
     let (open, next_id) = store.open_alerts().await?;
+    pflex_common::startup::announce_listening();
     let (told, untold) = mpsc::channel(MOST_UNTOLD);
     let monitor = Monitor::new(store.clone(), Ledger::new(open, next_id), told);
     let notifier = Notifier::new(store.clone(), &config.name);

@@ -3,9 +3,11 @@
 //! One noun per file; each has an `Args` and a `run`. Every failure ends here as one line on stderr and an exit status.
 
 mod alert;
+mod bundle;
 mod cluster;
 mod complete;
 mod completions;
+mod config;
 mod copies;
 mod device;
 mod device_stats;
@@ -21,6 +23,7 @@ mod limits;
 mod log_level;
 mod login;
 mod maintenance;
+mod manual;
 mod names;
 mod object;
 mod pg;
@@ -57,6 +60,7 @@ use crate::{
     local,
     options::Options,
     output::{self, Document, Format},
+    setup,
     target::{Target, TopTarget},
     trace::Trace,
 };
@@ -171,6 +175,16 @@ enum Command {
     Mgmt(daemon::MgmtArgs),
     /// Print a completion script for a shell.
     Completions(completions::Args),
+    /// Write the manual pages.
+    ManPages(manual::Args),
+    /// Join this host to a cluster and run its daemons as services of the package.
+    #[command(subcommand, after_help = "Example:\n  pflex setup init --address 10.0.0.1")]
+    Setup(setup::Verb),
+    /// Configuration files of the daemons.
+    #[command(subcommand, after_help = "Example:\n  pflex config check /etc/pflex/sds.toml")]
+    Config(config::Verb),
+    /// Collect state, configurations, logs, versions and metrics into one archive.
+    SupportBundle(bundle::Args),
 }
 
 /// Parses, runs, reports. If a shell asks for completions, that is all there is to do.
@@ -205,6 +219,12 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Mdm(args) => done(daemon::mdm(args)),
         Command::Mgmt(args) => done(daemon::mgmt(args)),
         Command::Completions(args) => done(completions::run(args)),
+        Command::ManPages(args) => done(manual::run(&args, Cli::command())),
+        Command::Setup(verb) => done(setup::run(verb, &options)),
+        Command::Config(verb) => config::run(verb, &options),
+        Command::SupportBundle(args) => {
+            done(tool(args.target.clone()).block_on(async |tool| bundle::run(args, tool).await))
+        }
         Command::Sds(args) => match args.verb {
             Some(verb) => done(tool(args.target).block_on(async |tool| sds::run(verb, tool).await)),
             None => done(daemon::sds(args.daemon, args.target)),

@@ -31,7 +31,7 @@ const DIR: &str = "tls";
 const MODE: &str = "mode";
 const NONE: &str = "none";
 /// When the next certificate is due, in milliseconds of the wall clock.
-const DUE: &str = "renew-at";
+pub(crate) const DUE: &str = "renew-at";
 /// The clock may be set while this waits.
 const LOOK_EVERY: Duration = Duration::from_secs(600);
 /// After a try that failed: a third of the certificate's life is left.

@@ -102,7 +102,7 @@ pub(super) fn settle(
             let why = "an sds joins with at least one disk to store on";
             return Err(Failure::new(Exit::Usage, why).remedy("give --device PATH"));
         }
-        let invitation = invitation.parse::<Invitation>();
+        let invitation = crate::text_file::secret(invitation)?.parse::<Invitation>();
         let invitation = invitation.map_err(|why| Failure::new(Exit::Usage, format!("--join: {why}")))?;
         let joining = Joining { part, dir: &dir, invitation: &invitation };
         let (reply, certificates) = joining.join()?;

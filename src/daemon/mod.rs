@@ -4,19 +4,18 @@
 //! pid file, the log, signals, and an exit status that says why it ended.
 
 mod certificates;
+pub(crate) mod check;
 mod exit;
 mod following;
 mod join;
 mod keys;
+mod notify;
 mod pid_file;
+mod role;
 mod settings;
 mod spelling;
 
-use std::{
-    error::Error,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{error::Error, path::PathBuf, time::Duration};
 
 use pflex_common::{
     certificate::Part,
@@ -30,7 +29,7 @@ use crate::{
     error::{Exit, Failure},
     target::Target,
 };
-pub(crate) use certificates::Certificates;
+pub(crate) use certificates::{Certificates, DUE as RENEWAL_DUE};
 use exit::ended;
 use following::Following;
 use join::{DeviceArgs, JoinArgs};
@@ -40,8 +39,9 @@ use pflex_mdm::{
     raft::StoreError,
 };
 pub(crate) use pid_file::{PidFile, Running};
-pub(crate) use settings::PID_FILE;
-use settings::{Settings, Tls};
+pub(crate) use role::Role;
+use settings::Tls;
+pub(crate) use settings::{PID_FILE, Settings};
 
 /// Flags of each daemon. Every key of the file can be given by `--set KEY=VALUE` or by a variable `PFLEX_<KIND>_<KEY>`.
 #[derive(clap::Args, Debug)]
@@ -56,6 +56,9 @@ pub(crate) struct DaemonArgs {
     /// Become a session of its own, so that closing the terminal does not end it.
     #[arg(long, hide = true, requires = "source")]
     detach: bool,
+    /// Join if --join says so, read the configuration, and exit instead of running.
+    #[arg(long, requires = "source")]
+    no_start: bool,
 }
 
 /// `pflex sds --config ...`
@@ -111,11 +114,6 @@ pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
     let name = file.name.clone();
     let config = file.validate().map_err(|error| settings.refuse(error))?;
     serve(&settings, name, async |shutdown| pflex_mgmt::run(config, shutdown).await)
-}
-
-/// The configuration of an MDM as its file alone has it.
-pub(crate) fn read_mdm(path: &Path) -> Result<MdmConfigFile, Failure> {
-    Settings::read("mdm", path)?.parse()
 }
 
 pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
@@ -210,6 +208,9 @@ fn serve<E: Error + Send + Sync + 'static>(
     name: String,
     daemon: impl AsyncFnOnce(Shutdown) -> Result<(), E>,
 ) -> Result<(), Failure> {
+    if settings.no_start {
+        return Ok(());
+    }
     let kind = settings.kind;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_name(kind)
@@ -218,6 +219,7 @@ fn serve<E: Error + Send + Sync + 'static>(
         .map_err(|error| Failure::io("start the runtime", error))?;
     let outcome = runtime.block_on(async {
         let shutdown = shutdown::on_signal().map_err(|error| Failure::io("catch signals", error))?;
+        tokio::spawn(notify::run(shutdown.clone()));
         if let Some(tls) = &settings.tls {
             tokio::spawn(Certificates::keep_new(tls.dir.clone(), kind, settings.mdms()));
         }

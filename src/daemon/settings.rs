@@ -6,18 +6,26 @@
 
 use std::{
     collections::BTreeMap,
-    env, fmt, fs,
+    env, fmt,
     path::{Path, PathBuf},
 };
 
-use pflex_common::net::{Endpoint, data::DataPlane, identity::Encryption};
+use pflex_common::{
+    net::{Endpoint, data::DataPlane, identity::Encryption},
+    size::parse_size,
+};
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-use super::{Certificates, DaemonArgs, keys, spelling};
+use super::{
+    Certificates, DaemonArgs,
+    check::{Problem, Source, typed},
+    keys, spelling,
+};
 use crate::{
     context::parse_members,
-    error::{Exit, Failure, one_line},
+    error::{Exit, Failure},
+    text_file,
 };
 
 /// The key that names the pid file.
@@ -30,7 +38,7 @@ const TLS_MODE: &str = "tls_mode";
 /// The key that says whether data is encrypted between hosts.
 const DATA_PLANE: &str = "data_plane";
 /// Keys that every daemon has, and no component knows.
-const OF_ALL: [&str; 4] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE];
+pub(super) const OF_ALL: [&str; 4] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE];
 
 /// Certificates, and what they are for.
 pub(super) struct Tls {
@@ -41,7 +49,7 @@ pub(super) struct Tls {
 }
 
 /// The resolved table.
-pub(super) struct Settings {
+pub(crate) struct Settings {
     pub(super) kind: &'static str,
     pub(super) pid_file: Option<PathBuf>,
     /// None: it speaks plain text.
@@ -49,8 +57,11 @@ pub(super) struct Settings {
     pub(super) data_plane: DataPlane,
     /// Variables that look like settings and are none.
     pub(super) ignored: Vec<String>,
+    /// The daemon exits once it has read all this.
+    pub(super) no_start: bool,
+    pub(super) table: Table,
+    pub(super) source: Source,
     path: PathBuf,
-    table: Table,
 }
 
 impl Settings {
@@ -66,6 +77,7 @@ impl Settings {
                 .remedy(format!("see `pflex {kind} --help`")));
         };
         let mut settings = Self::read_text(kind, path)?;
+        settings.no_start = args.no_start;
         // One that is not UTF-8 is none of ours.
         let variables =
             env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
@@ -78,57 +90,63 @@ impl Settings {
                 settings.table.insert("mdm".to_owned(), Value::Array(members));
             }
         }
-        settings.take_pid_file()
+        settings.take_common_keys().map_err(|problem| failure(kind, path, &problem))
     }
 
     /// Reads the file alone.
-    pub(super) fn read(kind: &'static str, path: &Path) -> Result<Self, Failure> {
-        Self::read_text(kind, path)?.take_pid_file()
+    pub(crate) fn read(kind: &'static str, path: &Path) -> Result<Self, Failure> {
+        Self::read_text(kind, path)?.take_common_keys().map_err(|problem| failure(kind, path, &problem))
     }
 
     fn read_text(kind: &'static str, path: &Path) -> Result<Self, Failure> {
-        let text = fs::read_to_string(path)
-            .map_err(|error| Failure::io(format!("read configuration {}", path.display()), error))?;
-        Self::of(kind, path, &text)
+        Self::of(kind, path, &text_file::read("configuration", path)?).map_err(|problem| failure(kind, path, &problem))
     }
 
-    fn of(kind: &'static str, path: &Path, text: &str) -> Result<Self, Failure> {
+    pub(super) fn of(kind: &'static str, path: &Path, text: &str) -> Result<Self, Problem> {
         let mut settings = Self {
             kind,
             pid_file: None,
             tls: None,
             data_plane: DataPlane::Auto,
             ignored: Vec::new(),
+            no_start: false,
             table: Table::new(),
+            source: Source::default(),
             path: path.to_owned(),
         };
-        let written = parse(path, text)?.into_iter().map(|(key, value)| (format!("`{key}`"), key, value));
-        settings.lay_over(written)?;
-        Ok(settings)
+        let table: Table = text.parse().map_err(|error| Problem::syntax(text, &error))?;
+        let written = table.into_iter().map(|(key, value)| (format!("`{key}`"), key, value));
+        let source = Source::of(text);
+        settings.lay_over(written).map_err(|why| Problem::refusal(&source, why))?;
+        Ok(Self { source, ..settings })
     }
 
     /// As the component's own type.
-    pub(super) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        // As text it names the key, which its message does not.
-        self.table.clone().try_into().map_err(|error: toml::de::Error| self.refuse(one_line(&error.to_string())))
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        typed(&self.table, &self.source).map_err(|problems| failure(self.kind, &self.path, &problems[0]))
     }
 
     /// Something in it is wrong.
     pub(super) fn refuse(&self, why: impl fmt::Display) -> Failure {
-        Failure::new(Exit::Usage, format!("configuration {} of {}: {why}", self.path.display(), self.kind))
+        failure(self.kind, &self.path, &self.problem(why))
     }
 
-    fn take_pid_file(mut self) -> Result<Self, Failure> {
+    fn problem(&self, why: impl fmt::Display) -> Problem {
+        Problem::refusal(&self.source, why)
+    }
+
+    /// Takes the keys of [`OF_ALL`] out of the table.
+    pub(super) fn take_common_keys(mut self) -> Result<Self, Problem> {
         self.pid_file = self.take_text(PID_FILE)?.map(PathBuf::from);
         let (certificates, mode) = (self.take_text(TLS_CERTIFICATES)?, self.take_text(TLS_MODE)?);
         let mode = mode.map(|mode| mode.parse::<Encryption>()).transpose();
-        let mode = mode.map_err(|error| self.refuse(format!("`{TLS_MODE}`: {error}")))?;
+        let mode = mode.map_err(|error| self.problem(format!("`{TLS_MODE}`: {error}")))?;
         let plane = self.take_text(DATA_PLANE)?.map(|plane| plane.parse()).transpose();
         self.data_plane =
-            plane.map_err(|error: String| self.refuse(format!("`{DATA_PLANE}`: {error}")))?.unwrap_or_default();
+            plane.map_err(|error: String| self.problem(format!("`{DATA_PLANE}`: {error}")))?.unwrap_or_default();
         self.tls = match (certificates, mode) {
             (None, Some(_)) => {
-                return Err(self.refuse(format!("`{TLS_MODE}` is of no use without `{TLS_CERTIFICATES}`")));
+                return Err(self.problem(format!("`{TLS_MODE}` is of no use without `{TLS_CERTIFICATES}`")));
             }
             (Some(dir), mode) => {
                 let encryption = mode.unwrap_or(Encryption::Require);
@@ -137,26 +155,51 @@ impl Settings {
             (None, None) => self.taken()?,
         };
         if matches!(self.data_plane, DataPlane::Tls | DataPlane::Integrity) && self.tls.is_none() {
-            return Err(self.refuse(format!("this `{DATA_PLANE}` needs `{TLS_CERTIFICATES}`")));
+            return Err(self.problem(format!("this `{DATA_PLANE}` needs `{TLS_CERTIFICATES}`")));
         }
         Ok(self)
     }
 
     /// What the process got while it ran, by `pflex cluster secure`.
-    fn taken(&self) -> Result<Option<Tls>, Failure> {
+    fn taken(&self) -> Result<Option<Tls>, Problem> {
         let Some(certificates) = self.data_dir().map(|dir| Certificates::in_data_dir(&dir)) else { return Ok(None) };
-        let encryption = certificates.taken().map_err(|why| self.refuse(why))?;
+        let encryption = certificates.taken().map_err(|why| self.problem(why))?;
         let tls = |encryption| Tls { dir: certificates.dir().to_owned(), encryption, configured: false };
         Ok(encryption.map(tls))
     }
 
     /// Where the process keeps what is its own.
-    pub(super) fn data_dir(&self) -> Option<PathBuf> {
+    pub(crate) fn data_dir(&self) -> Option<PathBuf> {
         self.table.get("data_dir").and_then(Value::as_str).map(PathBuf::from)
     }
 
+    /// Where its certificates are.
+    pub(crate) fn tls_dir(&self) -> Option<&Path> {
+        self.tls.as_ref().map(|tls| tls.dir.as_path())
+    }
+
+    /// The paths of a server's devices.
+    pub(crate) fn devices(&self) -> Vec<PathBuf> {
+        let devices = self.table.get("device").and_then(Value::as_array).into_iter().flatten();
+        devices.map_while(|device| device.get("path")?.as_str().map(PathBuf::from)).collect()
+    }
+
+    /// Where a port such as `api` or `management` is bound, and the key that says so; none if it is left to its default.
+    pub(crate) fn listener(&self, port: &str) -> Option<(String, Endpoint)> {
+        let top = |key: String| self.table.get(&key).map(|value| (key, value));
+        let joined = || Some((format!("join.{port}"), self.table.get("join")?.get(port)?));
+        let listed = || {
+            let mut members = self.table.get("members")?.as_array()?.iter().enumerate();
+            let (index, own) = members.find(|(_, member)| member.get("id") == self.table.get("id"))?;
+            Some((format!("members[{index}].{port}"), own.get(port)?))
+        };
+        let (key, value) =
+            top(format!("listen_{port}")).or_else(|| top(port.into())).or_else(joined).or_else(listed)?;
+        Some((key, value.as_str()?.parse().ok()?))
+    }
+
     /// Where the configuration says that MDMs answer.
-    pub(super) fn mdms(&self) -> Vec<Endpoint> {
+    pub(crate) fn mdms(&self) -> Vec<Endpoint> {
         let join = self.table.get("join").and_then(|join| join.get("mdm"));
         let listed = self.table.get("mdm").or(join).and_then(Value::as_array);
         let members = self.table.get("members").and_then(Value::as_array);
@@ -165,11 +208,11 @@ impl Settings {
         all.filter_map(|address| address.as_str()?.parse().ok()).collect()
     }
 
-    fn take_text(&mut self, key: &str) -> Result<Option<String>, Failure> {
+    fn take_text(&mut self, key: &str) -> Result<Option<String>, Problem> {
         match self.table.remove(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(_) => Err(self.refuse(format!("`{key}` is not a text"))),
+            Some(_) => Err(self.problem(format!("`{key}` is not a text; write it in quotes"))),
         }
     }
 
@@ -191,7 +234,7 @@ impl Settings {
                 self.ignored.push(name);
             }
         }
-        self.lay_over(ours.into_iter())?;
+        self.lay_over(ours.into_iter()).map_err(|why| self.refuse(why))?;
         let mut given = Vec::new();
         for flag in flags {
             let Some((key, value)) = flag.split_once('=') else {
@@ -202,33 +245,42 @@ impl Settings {
             let key = key.trim();
             given.push((format!("--set {key}"), key.to_owned(), value_of(value)));
         }
-        self.lay_over(given.into_iter())
+        self.lay_over(given.into_iter()).map_err(|why| self.refuse(why))
     }
 
     /// Takes what one source says, over what was there: how it is written there, the key, the value.
-    fn lay_over(&mut self, source: impl Iterator<Item = (String, String, Value)>) -> Result<(), Failure> {
+    fn lay_over(&mut self, source: impl Iterator<Item = (String, String, Value)>) -> Result<(), String> {
         let mut spelled: BTreeMap<String, String> = BTreeMap::new();
         let home = env::var("HOME").ok().filter(|home| home.starts_with('/'));
         for (written, key, value) in source {
             let key = spelling::present(self.kind, &key).to_owned();
             if let Some(other) = spelled.insert(key.clone(), written.clone()).filter(|other| *other != written) {
-                let why = format!("{other} and {written} are two spellings of one key; keep that of `{key}`");
-                return Err(self.refuse(why));
+                return Err(format!("{other} and {written} are two spellings of one key; keep that of `{key}`"));
             }
-            self.table.insert(key, at_home(value, home.as_deref()));
+            let mut value = at_home(value, home.as_deref());
+            count_bytes(&key, &mut value);
+            self.source.forget(&key);
+            self.table.insert(key, value);
         }
         Ok(())
     }
 }
 
-fn parse(path: &Path, text: &str) -> Result<Table, Failure> {
-    text.parse().map_err(|error: toml::de::Error| {
-        let line = error.span().map_or(1, |span| text[..span.start.min(text.len())].lines().count().max(1));
-        Failure::new(
-            Exit::Usage,
-            format!("configuration {} line {line}: {}", path.display(), one_line(error.message())),
-        )
-    })
+fn failure(kind: &str, path: &Path, problem: &Problem) -> Failure {
+    let place = problem.line.map_or_else(|| format!("of {kind}"), |line| format!("line {line}"));
+    Failure::new(Exit::Usage, format!("configuration {} {place}: {problem}", path.display()))
+}
+
+/// A key that ends in `_bytes` takes a size with a unit too, as the command line does.
+fn count_bytes(key: &str, value: &mut Value) {
+    let size = value.as_str().filter(|_| key.ends_with("_bytes")).and_then(parse_size);
+    if let Some(bytes) = size.and_then(|bytes| i64::try_from(bytes).ok()) {
+        *value = Value::Integer(bytes);
+    } else if let Value::Table(table) = value {
+        table.iter_mut().for_each(|(key, value)| count_bytes(key, value));
+    } else if let Value::Array(values) = value {
+        values.iter_mut().for_each(|value| count_bytes(key, value));
+    }
 }
 
 /// `~` at the beginning of a path is the home directory, as in a shell. Nothing but a path begins so.
@@ -247,12 +299,14 @@ fn at_home(value: Value, home: Option<&str>) -> Value {
     }
 }
 
-/// Numbers, booleans and arrays are written as in TOML; whatever is none of these is a text and needs no quotes.
+/// Numbers, booleans, arrays and tables are written as in TOML; whatever is none of these is a text and needs no quotes.
 fn value_of(text: &str) -> Value {
     let parsed = format!("value = {text}").parse::<Table>().ok().and_then(|mut table| table.remove("value"));
     match parsed {
-        Some(value @ (Value::Integer(_) | Value::Boolean(_) | Value::Array(_) | Value::String(_))) => value,
-        Some(Value::Float(_) | Value::Datetime(_) | Value::Table(_)) | None => Value::String(text.to_owned()),
+        Some(
+            value @ (Value::Integer(_) | Value::Boolean(_) | Value::Array(_) | Value::Table(_) | Value::String(_)),
+        ) => value,
+        Some(Value::Float(_) | Value::Datetime(_)) | None => Value::String(text.to_owned()),
     }
 }
 
@@ -292,7 +346,7 @@ mod tests {
         assert_eq!(settings.table["listen_api"], Value::String("b:1".into()));
         assert_eq!(settings.table.len(), 2);
 
-        let in_file = mdm("data_dir = \"x\"\ndir = \"y\"\n").err().unwrap();
+        let in_file = failure("mdm", Path::new("f.toml"), &mdm("data_dir = \"x\"\ndir = \"y\"\n").err().unwrap());
         let flags = ["listen_api=a:1".to_owned(), "listen-api=a:1".to_owned()];
         let in_flags = settings.override_by(variables(&[]), MDM, &flags).unwrap_err();
         let both = [("PFLEX_MDM_DIR", "x"), ("PFLEX_MDM_DATA_DIR", "y")];
@@ -327,13 +381,13 @@ mod tests {
         "#;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mdm.toml");
-        fs::write(&path, text).unwrap();
+        std::fs::write(&path, text).unwrap();
         let settings = Settings::read("mdm", &path).unwrap();
         assert_eq!(settings.pid_file.as_deref(), Some(Path::new("/run/pflex/mdm.pid")));
         let file: pflex_mdm::daemon::MdmConfigFile = settings.parse().unwrap();
         assert_eq!((file.data_dir.as_path(), file.limits.connections), (Path::new("/var/lib/pflex/mdm1"), 7));
+        pflex_mdm::daemon::MdmConfig::try_from(file.clone()).unwrap();
         assert_eq!((file.listen_api.unwrap().port(), file.listen_raft.unwrap().port()), (8001, 8002));
-        pflex_mdm::daemon::MdmConfig::try_from(file).unwrap();
     }
 
     #[test]
@@ -341,6 +395,7 @@ mod tests {
         assert_eq!(value_of("127.0.0.1:8001"), Value::String("127.0.0.1:8001".into()));
         assert_eq!(value_of("/a b/c"), Value::String("/a b/c".into()));
         assert_eq!(value_of("\"7\""), Value::String("7".into()));
+        assert_eq!(value_of("{ a = 7 }")["a"], Value::Integer(7));
         assert_eq!(value_of("7"), Value::Integer(7));
         assert_eq!(value_of("[\"a:1\"]"), Value::Array(vec![Value::String("a:1".into())]));
         assert_eq!(value_of("2026-01-01"), Value::String("2026-01-01".into()));
@@ -389,13 +444,14 @@ mod tests {
 
     #[test]
     fn a_syntax_error_names_the_line() {
-        let failure = parse(Path::new("f.toml"), "a = 1\nb = = 2\n").unwrap_err();
+        let path = Path::new("f.toml");
+        let failure = failure("sdc", path, &Settings::of("sdc", path, "a = 1\nb = = 2\n").err().unwrap());
         assert!(failure.to_string().starts_with("configuration f.toml line 2:"), "{failure}");
     }
 
     #[test]
     fn data_is_encrypted_only_with_certificates_and_nobody_believes_otherwise() {
-        let taken = |text: &str| settings(text).take_pid_file().map(|settings| settings.data_plane);
+        let taken = |text: &str| settings(text).take_common_keys().map(|settings| settings.data_plane);
         for (name, plane) in [("tls", DataPlane::Tls), ("integrity", DataPlane::Integrity)] {
             let text = format!("data_plane = \"{name}\"");
             assert!(taken(&text).is_err_and(|failure| failure.to_string().contains(TLS_CERTIFICATES)));

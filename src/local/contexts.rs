@@ -63,6 +63,14 @@ pub(crate) fn console_of(mdm: &[Endpoint]) -> Option<Endpoint> {
     Some(layout.port(layout.console(), "console"))
 }
 
+/// The directory of the cluster with these MDMs, if `up` made it on this host.
+pub(crate) fn directory_of(mdm: &[Endpoint]) -> Option<PathBuf> {
+    made_here().find_map(|(dir, marker)| {
+        let members = marker.layout(dir.clone()).mdm_members(marker.counts().mdm);
+        members.iter().any(|one| mdm.contains(one)).then_some(dir)
+    })
+}
+
 /// The clusters that `up` made on this host, as far as contexts lead to them.
 fn made_here() -> impl Iterator<Item = (PathBuf, Marker)> {
     let file = context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();

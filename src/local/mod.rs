@@ -21,7 +21,7 @@ mod up;
 
 use std::path::PathBuf;
 
-pub(crate) use contexts::{console_of, directory_warning};
+pub(crate) use contexts::{console_of, directory_of, directory_warning};
 pub(crate) use down::{DownArgs, down};
 pub(crate) use up::{UpArgs, up};
 

@@ -174,8 +174,9 @@ pub fn renew(dir: &Path) -> Result<(), TlsError> {
 
 fn acceptor_of(trust: &Arc<Trust>) -> Result<TlsAcceptor, rustls::Error> {
     let mut server = trust.server_config(false)?;
-    // gRPC, and the pages of metrics, health and the console.
-    server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    // gRPC, and the pages of metrics, health and the console. The pages are served by HTTP/1.1 only, so a client that offers both
+    // (curl, Prometheus, a kubelet) must get that; gRPC clients offer h2 alone.
+    server.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(server)))
 }
 
@@ -240,6 +241,12 @@ pub fn connect_lazy(endpoint: &transport::Endpoint, address: &Endpoint, expected
         (uses || (is_showing && identity.trust.own().is_some())).then(|| secured(&identity.trust, expected))
     };
     endpoint.connect_with_connector_lazy(Connector::new(address.clone(), way))
+}
+
+/// How to speak to any process of the cluster at this address; none: in plain text.
+pub(super) fn config_for(address: &Endpoint) -> Option<ClientConfig> {
+    let identity = current().filter(|identity| !address.is_local() && identity.encryption >= Encryption::Use)?;
+    Some(secured(&identity.trust, Expected::ANYONE))
 }
 
 fn secured(trust: &Arc<Trust>, expected: Expected) -> ClientConfig {

@@ -41,6 +41,7 @@ impl Cluster for Api {
         let (revision, mut answer) = self
             .read(request.into_inner().stale, |state| ClusterStatus {
                 keys: self.key_states(state),
+                command_version_used: state.position().command_version_used,
                 ..totals(state, &used, &heard)
             })
             .await?;

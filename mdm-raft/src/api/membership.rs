@@ -26,7 +26,7 @@ use tonic::{Request, Status};
 
 use super::{Api, cluster};
 use crate::{
-    command::{Body, FIRST_VERSION, LAYERS_VERSION, SNAPSHOTS_VERSION, proto},
+    command::{Body, FIRST_VERSION, LAYERS_VERSION, SNAPSHOTS_VERSION, proto, releases::command_version_of},
     raft::{MdmNode, group::GroupStatus},
     state::State,
 };
@@ -223,14 +223,21 @@ impl Api {
         Ok(MdmNode { raft_address, api_address: endpoint.to_string(), store })
     }
 
-    /// Refuses a command that a member of an older build would stop at. One that does not answer is down: should it be such a
-    /// build, it will say what it needs when it starts.
+    /// Refuses a command that a member of an older build would stop at. One that does not answer is judged by the release that
+    /// it last registered with.
     pub(super) async fn everyone_applies(&self, version: u32) -> Result<(), Status> {
         // The first snapshot or schedule was of this version. Asking again would make every snapshot wait for a member that hangs.
         if version <= SNAPSHOTS_VERSION && self.look(State::has_layers) {
             return Ok(());
         }
-        match self.versions().await.into_iter().find(|(_, found)| found.is_some_and(|found| found < version)) {
+        let registered = |id: MdmId| {
+            let name = format!("mdm{id}");
+            self.look(|state| {
+                command_version_of(&state.all_nodes().find(|node| node.name == name)?.registration.version)
+            })
+        };
+        let mut versions = self.versions().await.into_iter();
+        match versions.find(|(id, found)| found.or_else(|| registered(*id)).is_some_and(|found| found < version)) {
             None => Ok(()),
             Some((old, _)) => {
                 Err(refused(format!("mdm {old}: it runs an older build, which cannot do this; upgrade it first")))

@@ -4,6 +4,7 @@
 //! `state::apply`. Made by the API services (with a session) and by the leader itself (without).
 
 mod references;
+pub mod releases;
 
 use std::fmt;
 

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     path::PathBuf,
 };
 
@@ -33,10 +32,10 @@ pub struct MdmConfigFile {
     pub data_dir: PathBuf,
     /// Where the API listens, if not at the address its member entry tells others.
     #[serde(default)]
-    pub listen_api: Option<SocketAddr>,
+    pub listen_api: Option<Endpoint>,
     /// Where Raft listens, if not at the address its member entry tells others.
     #[serde(default)]
-    pub listen_raft: Option<SocketAddr>,
+    pub listen_raft: Option<Endpoint>,
     /// The first members of the cluster, this one among them; used until the cluster has its own list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberFile>,
@@ -96,14 +95,6 @@ pub enum ConfigError {
     /// Who is this?
     #[error("`members` has no entry for this member, id {0}")]
     NotAMember(MdmId),
-    /// Listening needs an address, not a name.
-    #[error("cannot listen at {endpoint}: it is not an IP address and port; set `{key}`")]
-    NotAnAddress {
-        /// What the member entry says.
-        endpoint: Endpoint,
-        /// The key that overrides it.
-        key: &'static str,
-    },
 }
 
 /// A configuration that can work.
@@ -112,8 +103,8 @@ pub struct MdmConfig {
     pub(super) cluster: ClusterId,
     pub(super) id: MdmId,
     pub(super) dir: PathBuf,
-    pub(super) listen_api: SocketAddr,
-    pub(super) listen_raft: SocketAddr,
+    pub(super) listen_api: Endpoint,
+    pub(super) listen_raft: Endpoint,
     pub(super) addresses: Addresses,
     /// The store this member must have (S18); none for one that joins: it makes its own.
     pub(super) store: Option<StoreUuid>,
@@ -149,18 +140,12 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
         if file.id == MdmId(0) {
             return Err(ConfigError::BadId(file.id));
         }
-        let listen = |given: Option<SocketAddr>, endpoint: &Endpoint, key| match given {
-            Some(address) => Ok(address),
-            None => {
-                endpoint.to_string().parse().map_err(|_| ConfigError::NotAnAddress { endpoint: endpoint.clone(), key })
-            }
-        };
         Ok(Self {
             cluster: file.cluster,
             id: file.id,
             dir: file.data_dir,
-            listen_api: listen(file.listen_api, &own.api, "listen_api")?,
-            listen_raft: listen(file.listen_raft, &own.raft, "listen_raft")?,
+            listen_api: file.listen_api.unwrap_or_else(|| own.api.clone()),
+            listen_raft: file.listen_raft.unwrap_or_else(|| own.raft.clone()),
             addresses: Addresses {
                 api: own.api.on_this_host().to_string(),
                 raft: own.raft.on_this_host().to_string(),
@@ -283,7 +268,13 @@ mod tests {
         assert!(refused(|f| f.members[1].id = MdmId(1)).contains("twice"));
         assert!(refused(|f| f.members[1].store = f.members[0].store).contains("its own"));
         assert!(refused(|f| f.id = MdmId(7)).contains("no entry"));
-        assert!(refused(|f| f.members[1].raft = Endpoint::new("host", 1)).contains("listen_raft"));
+    }
+
+    #[test]
+    fn a_member_may_have_a_host_name() {
+        let mut file = file();
+        file.members[1].raft = Endpoint::new("node2", 8_002);
+        assert_eq!(MdmConfig::try_from(file).unwrap().listen_raft.to_string(), "node2:8002");
     }
 
     #[test]

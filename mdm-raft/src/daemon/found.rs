@@ -82,12 +82,20 @@ pub async fn found(config: &MdmConfig, founding: Founding) -> Result<Certificate
     let begun = begin(config, &group, founding).await;
     group.shutdown().await;
     begun?;
+    own_certificates(config, &signer, &key)
+}
 
+/// What the MDM of `config` shows, signed by an authority that it has just made.
+pub(super) fn own_certificates(
+    config: &MdmConfig,
+    signer: &Signer,
+    key: &PublicKey,
+) -> Result<Certificates, FoundError> {
     let member = Member { cluster: config.cluster, part: Part::Mdm, id: config.id.get() };
     let addresses: Vec<_> =
         config.addresses.api.parse::<SocketAddr>().ok().map(|address| address.ip()).into_iter().collect();
     Ok(Certificates {
-        chain: signer.sign(&key, member, &addresses, now)?,
+        chain: signer.sign(key, member, &addresses, now())?,
         authorities: signer.certificate().to_owned(),
         valid_ms: u64::try_from(CERTIFICATE_LIFE.whole_milliseconds()).unwrap_or_default(),
     })
@@ -110,7 +118,7 @@ async fn begin(config: &MdmConfig, group: &RaftGroup, founding: proto::Founding)
     }
 }
 
-fn now() -> OffsetDateTime {
+pub(super) fn now() -> OffsetDateTime {
     let seconds = i64::try_from(wall_ms() / 1_000).unwrap_or_default();
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }

@@ -9,6 +9,7 @@ mod config;
 mod found;
 mod join;
 mod readdress;
+mod recertify;
 mod restore;
 mod run;
 
@@ -16,5 +17,6 @@ pub use crate::api::Limits;
 pub use config::{ConfigError, JoinFile, MdmConfig, MdmConfigFile, MemberFile};
 pub use found::{FIRST, FoundError, Founding, found};
 pub use readdress::{NewAddress, ReaddressError, Readdressed, readdress};
+pub use recertify::recertify;
 pub use restore::{RestoreError, Restored, restore};
 pub use run::{DaemonError, init, run};

@@ -1,6 +1,6 @@
 //! Making a store, and running a member on it from start to clean end.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use futures::future::BoxFuture;
 use pflex_common::{
@@ -113,10 +113,11 @@ async fn run_member(config: MdmConfig, shutdown: Shutdown) -> Result<(), DaemonE
 }
 
 async fn open(config: &MdmConfig) -> Result<RaftGroup, DaemonError> {
+    let listen_raft = resolve(&config.listen_raft).await?;
     let open = || {
         let proposals = config.limits.proposals;
         let links = config.links.clone();
-        let group = GroupConfig { proposals, links, ..GroupConfig::new(config.cluster, config.id, config.listen_raft) };
+        let group = GroupConfig { proposals, links, ..GroupConfig::new(config.cluster, config.id, listen_raft) };
         RaftGroup::open(&config.dir, group)
     };
     let group = match open().await {
@@ -136,7 +137,8 @@ async fn open(config: &MdmConfig) -> Result<RaftGroup, DaemonError> {
 }
 
 async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Result<(), DaemonError> {
-    let listener = listen("client API", &endpoint(config.listen_api)).await?;
+    let listener = listen("client API", &config.listen_api).await?;
+    pflex_common::startup::announce_listening();
     begin(config, group).await?;
     readdress::compare(config, group).await;
 
@@ -230,10 +232,11 @@ fn announcement(config: &MdmConfig) -> Announcement {
     }
 }
 
-/// An IPv6 address needs brackets beside a port.
-fn endpoint(address: std::net::SocketAddr) -> Endpoint {
-    match address.ip() {
-        std::net::IpAddr::V4(ip) => Endpoint::new(ip.to_string(), address.port()),
-        std::net::IpAddr::V6(ip) => Endpoint::new(format!("[{ip}]"), address.port()),
-    }
+/// The first address of a name that this host has, as the API's listener chooses it.
+async fn resolve(endpoint: &Endpoint) -> Result<SocketAddr, ListenError> {
+    let any_port = tokio::net::TcpListener::bind(format!("{}:0", endpoint.host())).await;
+    let failed = |source| ListenError::Failed { plane: "Raft", endpoint: endpoint.clone(), source };
+    let mut address = any_port.and_then(|listener| listener.local_addr()).map_err(failed)?;
+    address.set_port(endpoint.port());
+    Ok(address)
 }

@@ -52,6 +52,7 @@ pub(super) async fn serve(config: SdcConfig, shutdown: Shutdown) -> Result<(), S
     let key = config.volume_key_file.as_deref().map(ClientKey::load).transpose()?;
     let data = DataPlane::start(config.data_threads)?;
     let Ports { nbd, unix, management, control } = Ports::take(&config, &data).await?;
+    pflex_common::startup::announce_listening();
     let addresses = Addresses::bound(&config, &nbd, &control, &management);
 
     // Remembers the members: the configured ones may all have been replaced when this process starts again.

@@ -53,6 +53,7 @@ pub(super) async fn serve(
     telemetry::describe(telemetry::INSTANCE, &config.name);
     let process = ProcessId(uuid::Uuid::new_v4());
     let ports = Ports::take(&config).await?;
+    pflex_common::startup::announce_listening();
     let Known { mut identity, client, without_dir } = Known::find(&config, emptied).await?;
     let registration = Registration { config: &config, client: &client, process, addresses: ports.addresses(&config) };
 

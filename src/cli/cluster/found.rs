@@ -19,6 +19,7 @@ use crate::{
     daemon::{Certificates, MDM_API, MDM_RAFT, make_private},
     error::{Exit, Failure},
     output::{Document, Record},
+    units::parse_host,
 };
 
 /// Without those that look like others. 24 of them are more than anybody guesses.
@@ -30,7 +31,7 @@ const GROUP_LETTERS: usize = 4;
 #[derive(clap::Args, Clone, Debug)]
 pub(in crate::cli) struct NewCluster {
     /// Begin a cluster whose first MDM others reach at this address.
-    #[arg(long, value_name = "HOST", requires = "data_dir", conflicts_with = "config")]
+    #[arg(long, value_name = "HOST", requires = "data_dir", conflicts_with = "config", value_parser = parse_host)]
     address: Option<String>,
     /// Where that MDM keeps its store, its certificates and its configuration.
     #[arg(long, value_name = "DIR", requires = "address")]
@@ -38,17 +39,20 @@ pub(in crate::cli) struct NewCluster {
     /// The name of the first administrator.
     #[arg(long, value_name = "NAME", default_value = "admin", requires = "address")]
     user: String,
+    /// For `pflex setup`, which writes the context and starts the MDM itself.
+    #[arg(long, hide = true, requires = "address")]
+    for_service: bool,
 }
 
 impl NewCluster {
     /// None: a configuration is given instead.
     pub(super) async fn begin(self, tool: &Tool) -> Option<Result<(), Failure>> {
         let (address, dir) = self.address.zip(self.data_dir)?;
-        Some(begin(tool, &address, &dir, self.user).await)
+        Some(begin(tool, &address, &dir, self.user, self.for_service).await)
     }
 }
 
-async fn begin(tool: &Tool, address: &str, dir: &Path, user: String) -> Result<(), Failure> {
+async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service: bool) -> Result<(), Failure> {
     let dir = std::path::absolute(dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))?;
     let endpoint = |port| {
         let parsed = format!("{address}:{port}").parse::<Endpoint>();
@@ -96,11 +100,13 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String) -> Result<(
     certificates.tell(&mut table);
     let text = format!("# The first MDM of its cluster. Others come with `pflex cluster join-token create`.\n{table}");
     durable::replace_private(&path, text.as_bytes()).map_err(|error| Failure::io(&error, error.io().kind().into()))?;
-    if let Err(failure) = enter(address, api, certificates.dir()) {
-        eprintln!("this user's context file does not have the cluster: {failure}");
-    }
     eprintln!("the password of {user} is shown this once");
-    eprintln!("next: pflex mdm --config {}", path.display());
+    if !for_service {
+        if let Err(failure) = enter(address, api, certificates.dir()) {
+            eprintln!("this user's context file does not have the cluster: {failure}");
+        }
+        eprintln!("next: pflex mdm --config {}", path.display());
+    }
     let row = Record::new(file.id.get())
         .column("id", "ID", file.id.get())
         .column("cluster_id", "CLUSTER", file.cluster.to_string())

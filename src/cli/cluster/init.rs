@@ -23,6 +23,12 @@ pub(super) async fn init(tool: &Tool, config: &Path) -> Result<(), Failure> {
         let why = "an MDM that joins a cluster makes its store itself at its first start".to_owned();
         return Err(refuse(why).remedy("start it with `pflex mdm --config FILE`, then `pflex cluster add-node`"));
     }
+    // Two clusters with one id would accept one another's disks.
+    if file.file.cluster.0.is_nil() {
+        let why = format!("configuration {}: `cluster` is the example's all-zero id", config.display());
+        let remedy = format!("give all MDMs the same new one, such as {}", uuid::Uuid::new_v4());
+        return Err(Failure::new(Exit::Usage, why).remedy(remedy));
+    }
     if let Some(mdm) = file.who_has_a_leader().await {
         let why = format!("the cluster has a leader already, says the MDM at {mdm}; nothing was changed");
         return Err(refuse(why).remedy("an MDM that lost its store comes back with `pflex cluster replace-node`"));

@@ -1,16 +1,19 @@
 //! The configuration of an MDM, for the commands that make its store before it ever ran.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use pflex_common::{
     certificate::Part,
-    net::{Endpoint, Expected},
+    net::{Endpoint, Expected, identity},
 };
 use pflex_mdm::daemon::{ConfigError, MdmConfig, MdmConfigFile};
 use pflex_proto::pb::{ClusterStatusRequest, cluster_client::ClusterClient};
 
 use crate::{
-    daemon,
+    daemon::Settings,
     error::{Exit, Failure},
 };
 
@@ -21,12 +24,15 @@ const ASK: Duration = Duration::from_secs(1);
 pub(super) struct MdmFile {
     pub(super) resolved: MdmConfig,
     pub(super) file: MdmConfigFile,
+    /// The directory of its certificates; none: it speaks plain text.
+    pub(super) tls: Option<PathBuf>,
     others: Vec<Endpoint>,
 }
 
 impl MdmFile {
     pub(super) fn load(path: &Path) -> Result<Self, Failure> {
-        let file = daemon::read_mdm(path)?;
+        let settings = Settings::read("mdm", path)?;
+        let (file, tls) = (settings.parse::<MdmConfigFile>()?, settings.tls_dir().map(Path::to_owned));
         let others = match &file.join {
             Some(join) => join.mdm.clone(),
             None => file.members.iter().map(|member| member.api.clone()).collect(),
@@ -34,11 +40,13 @@ impl MdmFile {
         let refuse = |error: ConfigError| {
             Failure::new(Exit::Usage, format!("configuration {}: {error}", path.display())).cause(error)
         };
-        Ok(Self { resolved: MdmConfig::try_from(file.clone()).map_err(refuse)?, file, others })
+        Ok(Self { resolved: MdmConfig::try_from(file.clone()).map_err(refuse)?, file, tls, others })
     }
 
     /// An MDM of the file that answers and knows of a leader: then the cluster is alive.
     pub(super) async fn who_has_a_leader(&self) -> Option<&Endpoint> {
+        // Without the certificates, which may be lost, MDMs that require TLS do not tell.
+        drop(self.tls.as_deref().map(identity::trust));
         for mdm in &self.others {
             let mut client = ClusterClient::new(mdm.channel_to(Expected::part(Part::Mdm)));
             let asked = client.status(ClusterStatusRequest { stale: true });

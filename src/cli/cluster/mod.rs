@@ -11,6 +11,7 @@ mod members;
 mod readdress;
 mod restore;
 mod secure;
+mod upgrade;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -99,6 +100,13 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: join_token::Verb,
     },
+    /// Say whether the next host may be upgraded, or what holds that up.
+    #[command(
+        after_help = "It shows the versions in use and checks stored formats, the quorum, the servers and the placement \
+        groups.\nThe exit status is 0 if one host may be restarted now, and 4 if not.\n\n\
+        Examples:\n  pflex cluster upgrade-check --wait\n  pflex cluster upgrade-check --to 0.1.0"
+    )]
+    UpgradeCheck(upgrade::Args),
     /// Hand leadership over.
     #[command(after_help = "Example:\n  pflex cluster transfer-leader 2")]
     TransferLeader {
@@ -315,6 +323,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::ReplaceNode { old, id, addresses, dry_run } => {
             members::run(tool, Change::replace(old, id, &addresses), dry_run).await
         }
+        Verb::UpgradeCheck(args) => upgrade::run(args, tool).await,
         Verb::Secure { undo, dry_run } => secure::secure(tool, undo, dry_run).await,
         Verb::RotateSecret => {
             let what = "rotate the secret";

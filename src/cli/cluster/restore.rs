@@ -2,7 +2,11 @@
 
 use std::path::Path;
 
-use pflex_mdm::daemon::{self, RestoreError};
+use pflex_common::tls::{AUTHORITY, SERVER_CERTIFICATE};
+use pflex_mdm::{
+    authority::PublicKey,
+    daemon::{self, RestoreError},
+};
 use pflex_proto::pb::{EndRecoveryRequest, cluster_client::ClusterClient};
 
 use super::{
@@ -14,6 +18,7 @@ use crate::{
     cli::volume::warn_without_data,
     client::change,
     confirm::{ConfirmArgs, confirm_to},
+    daemon::Certificates,
     error::{Exit, Failure},
     output::{Document, Record},
 };
@@ -48,6 +53,9 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
         };
         Failure::new(exit, format!("{what}: {error}")).cause(error)
     })?;
+    if let Some(dir) = file.tls.as_deref().filter(|dir| !dir.join(SERVER_CERTIFICATE).exists()) {
+        replace_certificates(&file, dir).await?;
+    }
     eprintln!("restored; next: start it with `pflex mdm --config {}`, add other MDMs with", config.display());
     eprintln!("`pflex cluster add-node`, start every SDS, and then `pflex cluster end-recovery`");
     let row = Record::new(restored.cluster.to_string())
@@ -56,6 +64,29 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
         .column("backup_revision", "BACKUP REVISION", restored.backup_revision.get())
         .column("store", "STORE", restored.store.to_string());
     tool.print(&Document::One(row))
+}
+
+/// For an MDM whose certificates were lost with its store.
+async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure> {
+    let failed = |why: String| {
+        Failure::new(Exit::Failed, format!("make certificates in {}: {why}", dir.display()))
+            .remedy("empty the data directory and restore again")
+    };
+    let certificates = Certificates::at(dir.to_owned());
+    let key = PublicKey::of(certificates.own_key()?.public_key_raw());
+    let key = key.ok_or_else(|| failed("the key that is there is of another kind".to_owned()))?;
+    match daemon::recertify(&file.resolved, &key).await.map_err(|error| failed(error.to_string()).cause(error))? {
+        None => eprintln!("put the certificate and key from your own authority into {}", dir.display()),
+        Some(given) => {
+            certificates.write(&given)?;
+            let authority = dir.join(AUTHORITY);
+            eprintln!(
+                "the cluster has a new authority: give every other process {} and restart it",
+                authority.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Lets placement groups be served again. What only the SDSs in `without` know or hold is given up.

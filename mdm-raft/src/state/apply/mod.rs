@@ -49,7 +49,9 @@ use super::{
     model::{Counters, Moment, Position, TokenChain},
     rows::cluster::ConfigRow,
 };
-use crate::command::{Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto};
+use crate::command::{
+    Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto, releases::LAST_UNRECORDED_VERSION,
+};
 
 /// What `apply` knows besides the state and the command.
 #[derive(Clone, Copy, Debug)]
@@ -108,7 +110,9 @@ impl State {
         let position = self.position();
         assert!(revision > position.revision, "log entry {revision} after {}", position.revision);
         let log_time = log_time.max(position.log_time);
-        self.config.put(ConfigRow::Position(Position { revision, log_time, ..position }));
+        let recorded = if command.version > LAST_UNRECORDED_VERSION { command.version } else { 0 };
+        let command_version_used = position.command_version_used.max(recorded);
+        self.config.put(ConfigRow::Position(Position { revision, log_time, command_version_used, ..position }));
 
         let context = Context { revision, previous: position.revision, log_time, wall_time_ms: command.wall_time_ms };
         let outcome = self.execute_once(context, command);

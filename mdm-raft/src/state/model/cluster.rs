@@ -65,6 +65,8 @@ pub struct Position {
     pub log_time: LogTime,
     /// Every command since the lineage began was applied by a build that keeps it.
     pub keeps_lineage: bool,
+    /// The highest version of any command so far, refused ones too: a member must read them to replay the log. 0: at most 7.
+    pub command_version_used: u32,
 }
 
 /// The last time a leader held back verdicts that would have cost over half of the SDSs (S23).

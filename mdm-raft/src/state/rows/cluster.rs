@@ -138,6 +138,7 @@ impl Row for ConfigRow {
                 revision: position.revision.get(),
                 log_time_ms: position.log_time.get(),
                 keeps_lineage: position.keeps_lineage,
+                command_version_used: position.command_version_used,
             }),
             Self::TokenChain(chain) => {
                 seal(&proto::TokenChain { anchor: chain.anchor.0.to_vec(), head: chain.head.0.to_vec() })
@@ -206,6 +207,7 @@ impl Row for ConfigRow {
                     revision: Revision(row.revision),
                     log_time: LogTime(row.log_time_ms),
                     keeps_lineage: row.keeps_lineage,
+                    command_version_used: row.command_version_used,
                 })
             }
             ConfigKey::TokenChain => {

@@ -1,0 +1,41 @@
+//! Fetches `/health` or `/metrics` from a process of the cluster.
+//!
+//! An ordinary HTTP client cannot do this: the cluster's certificates name processes, not hosts.
+
+use std::{io, sync::Arc};
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
+
+use super::{Endpoint, identity, server_name};
+
+/// The metrics of a process with thousands of volumes fit.
+const MOST_BYTES: u64 = 16 << 20;
+/// Our own pages send four.
+const MOST_HEADERS: usize = 32;
+
+/// Returns the HTTP status and the body. The caller limits the time.
+///
+/// # Errors
+/// When the process cannot be reached, or does not answer with HTTP.
+pub async fn fetch_page(endpoint: &Endpoint, path: &str) -> io::Result<(u16, Vec<u8>)> {
+    let stream = TcpStream::connect(endpoint.to_string()).await?;
+    let mut stream = match identity::config_for(endpoint) {
+        None => Either::Left(stream),
+        Some(tls) => Either::Right(TlsConnector::from(Arc::new(tls)).connect(server_name(endpoint)?, stream).await?),
+    };
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n").as_bytes()).await?;
+    stream.flush().await?;
+    let mut answer = Vec::new();
+    stream.take(MOST_BYTES).read_to_end(&mut answer).await?;
+    let mut headers = [httparse::EMPTY_HEADER; MOST_HEADERS];
+    let mut head = httparse::Response::new(&mut headers);
+    match (head.parse(&answer), head.code) {
+        (Ok(httparse::Status::Complete(length)), Some(status)) => Ok((status, answer[length..].to_vec())),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the answer is not HTTP")),
+    }
+}

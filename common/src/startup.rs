@@ -1,0 +1,20 @@
+//! The moment at which a daemon counts as started: it has accepted its configuration and holds its ports.
+//!
+//! That is before it has heard from the cluster, on purpose. A host must finish booting while the MDMs are down, and a client that
+//! connects early waits in the listener's queue.
+
+use std::sync::LazyLock;
+
+use tokio_util::sync::CancellationToken;
+
+static LISTENING: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
+
+/// Called by a daemon once it holds its ports. Further calls change nothing.
+pub fn announce_listening() {
+    LISTENING.cancel();
+}
+
+/// Waits for [`announce_listening`]. Cancel-safe.
+pub async fn listening() {
+    LISTENING.cancelled().await;
+}

@@ -1,0 +1,24 @@
+//! Which command version each earlier release applies. Processes register with the name of their release, so this is known even of
+//! a member that is down.
+
+/// Oldest first. A release is added here when the workspace's version is raised past it.
+const EARLIER: [(&str, u32); 1] = [("0.1.0", 7)];
+
+/// The state records the highest command version that it has applied only above this one. Older members would not record it, and
+/// all members must have the same rows.
+pub const LAST_UNRECORDED_VERSION: u32 = 7;
+
+/// The newest command version that an earlier release applies; none for this release, later ones and unknown names.
+pub fn command_version_of(release: &str) -> Option<u32> {
+    EARLIER.iter().find(|(name, _)| *name == release).map(|(_, version)| *version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_build_is_not_taken_for_an_earlier_release() {
+        assert_eq!(command_version_of(env!("CARGO_PKG_VERSION")), None);
+    }
+}

@@ -1,0 +1,53 @@
+//! A new authority for a restored cluster, and a certificate for its one MDM.
+//!
+//! A backup has the certificates of the authorities but not their keys. If the MDM's own certificate was lost with its directory,
+//! the MDM could not start, and so nobody could ask it for another. As in [`super::found`], no port is open to others meanwhile.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use pflex_common::clock::wall_ms;
+use pflex_proto::pb::Certificates;
+
+use super::{
+    DaemonError, FoundError, MdmConfig,
+    found::{now, own_certificates},
+};
+use crate::{
+    authority::{PublicKey, Signer},
+    command::{Body, Command, proto},
+    raft::{GroupConfig, RaftGroup},
+};
+
+/// For a store that [`super::restore`] has just made. Returns none if the cluster never had an authority of its own.
+///
+/// # Errors
+/// See [`FoundError`].
+pub async fn recertify(config: &MdmConfig, key: &PublicKey) -> Result<Option<Certificates>, FoundError> {
+    let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let group = RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, nowhere));
+    let group = group.await.map_err(DaemonError::from)?;
+    let certificates = make_authority(config, &group, key).await;
+    group.shutdown().await;
+    certificates
+}
+
+async fn make_authority(
+    config: &MdmConfig,
+    group: &RaftGroup,
+    key: &PublicKey,
+) -> Result<Option<Certificates>, FoundError> {
+    let (_, newest) = group.read_stale(|state| state.authorities().next_back().map(|newest| newest.generation.0));
+    let Some(generation) = newest.map(|newest| newest.saturating_add(1)) else { return Ok(None) };
+    let signer = Signer::found(config.cluster, generation, now())?;
+    group.leader().wait_for(|view| view.leading).await.map_err(|_| FoundError::NoLeader)?;
+    let certificate = signer.certificate().to_owned();
+    let make = proto::MakeAuthority { certificate, key: signer.key(), between: String::new(), generation };
+    for body in [Body::begin_leadership(), Body::MakeAuthority(make)] {
+        if let Some(error) = group.propose(Command::internal(wall_ms(), body)).await?.error() {
+            return Err(FoundError::Refused(error.to_string()));
+        }
+    }
+    // Servers and clients still show certificates of the older ones.
+    let (_, authorities) = group.read_stale(|state| state.authorities().map(|one| one.certificate.as_str()).collect());
+    Ok(Some(Certificates { authorities, ..own_certificates(config, &signer, key)? }))
+}

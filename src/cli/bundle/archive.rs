@@ -1,0 +1,68 @@
+//! The bundle's file. Only its owner can read it, it gets its name when it is complete, and it never replaces another.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use flate2::{Compression, write::GzEncoder};
+use pflex_common::{clock::wall_ms, host};
+use tempfile::NamedTempFile;
+
+use super::redact;
+use crate::error::{Exit, Failure};
+
+/// The content of one file, or why there is none.
+pub(super) type Part = Result<Vec<u8>, String>;
+
+pub(super) struct Archive {
+    path: PathBuf,
+    tar: tar::Builder<GzEncoder<NamedTempFile>>,
+    /// Names, each with its reason.
+    missing: Vec<(String, String)>,
+}
+
+impl Archive {
+    pub(super) fn create(path: &Path) -> Result<Self, Failure> {
+        if path.exists() {
+            return Err(Failure::new(Exit::Conflict, format!("{} exists", path.display())).remedy("give another name"));
+        }
+        let file = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(|error| unwritten(path, error))?;
+        let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
+        Ok(Self { path: path.to_owned(), tar, missing: Vec::new() })
+    }
+
+    /// Fails only if the archive cannot be written.
+    pub(super) fn add(&mut self, name: &str, part: Part) -> Result<(), Failure> {
+        let text = match part {
+            Ok(bytes) => redact::text(&String::from_utf8_lossy(&bytes)),
+            Err(why) => {
+                self.missing.push((name.to_owned(), why));
+                return Ok(());
+            }
+        };
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(wall_ms() / 1_000);
+        // Bundles of several hosts unpack side by side.
+        let name = format!("pflex-support-{}/{name}", host::name());
+        self.tar.append_data(&mut header, name, text.as_bytes()).map_err(|error| unwritten(&self.path, error))
+    }
+
+    /// Returns its size and the names of the missing parts.
+    pub(super) fn finish(mut self) -> Result<(u64, Vec<String>), Failure> {
+        let lines: Vec<_> = self.missing.iter().map(|(name, why)| format!("{name}: {why}\n")).collect();
+        self.add("missing.txt", Ok(lines.concat().into()))?;
+        let closed = self.tar.into_inner().and_then(GzEncoder::finish).and_then(|file| {
+            file.as_file().sync_all()?;
+            file.persist_noclobber(&self.path)?.metadata()
+        });
+        let bytes = closed.map_err(|error| unwritten(&self.path, error))?.len();
+        Ok((bytes, self.missing.into_iter().map(|(name, _)| name).collect()))
+    }
+}
+
+fn unwritten(path: &Path, error: io::Error) -> Failure {
+    Failure::io(format!("write {}", path.display()), error)
+}

@@ -1,0 +1,67 @@
+//! Takes secrets out of what goes into a bundle. Pure.
+//!
+//! pflex logs no secrets and its configurations only name the files that hold them. People paste them all the same: into comments,
+//! under keys that do not exist, into URLs, and onto command lines that the journal records.
+
+use toml::{Table, Value};
+
+const REDACTED: &str = "REDACTED";
+/// Tokens, keys and login codes are `pflex_` and 80 hexadecimal digits. Names of modules and metrics begin alike.
+const TOKEN_PREFIX: &str = "pflex_";
+const LEAST_TOKEN_DIGITS: usize = 17;
+const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "auth"];
+
+/// Without tokens of pflex, and without the user and password of URLs.
+pub(super) fn text(text: &str) -> String {
+    let text = blank_after(text, TOKEN_PREFIX, |rest| {
+        Some(rest.bytes().take_while(u8::is_ascii_hexdigit).count()).filter(|digits| *digits >= LEAST_TOKEN_DIGITS)
+    });
+    blank_after(&text, "://", |rest| rest.split(['/', '"', ' ', '\n']).next()?.rfind('@'))
+}
+
+/// Without comments, and without the values of keys that sound like secrets.
+pub(super) fn configuration(mut table: Table) -> String {
+    table.iter_mut().for_each(|(key, value)| blank(key, value));
+    table.to_string()
+}
+
+/// `secret_bytes` says how much of what follows a marker is secret.
+fn blank_after(text: &str, marker: &str, secret_bytes: impl Fn(&str) -> Option<usize>) -> String {
+    let mut pieces = text.split(marker);
+    let mut clean = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        match secret_bytes(piece) {
+            Some(length) => clean.extend([marker, REDACTED, &piece[length..]]),
+            None => clean.extend([marker, piece]),
+        }
+    }
+    clean
+}
+
+fn blank(key: &str, value: &mut Value) {
+    let names_a_file = key.ends_with("_file") && value.as_str().is_some_and(|path| path.starts_with(['/', '~']));
+    if !names_a_file && SECRET_WORDS.iter().any(|word| key.to_lowercase().contains(word)) {
+        *value = REDACTED.into();
+    } else if let Value::Table(table) = value {
+        table.iter_mut().for_each(|(key, value)| blank(key, value));
+    } else if let Value::Array(values) = value {
+        values.iter_mut().for_each(|value| blank(key, value));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::bearer::Bearer;
+
+    use super::*;
+
+    #[test]
+    fn secrets_go_and_what_resembles_them_stays() {
+        let line = format!("pflex_sds: --join {}@a:1 https://me:p@ss@host/x nbd://h/db@noon", Bearer::new(7, [9; 32]));
+        assert_eq!(text(&line), "pflex_sds: --join pflex_REDACTED@a:1 https://REDACTED@host/x nbd://h/db@noon");
+
+        let written = "# hunter2\nkey_file = '/etc/k'\nvolume_key_file = 'hunter2'\n[[a]]\nPassword = 'hunter2'\nb = 1";
+        let clean = configuration(written.parse().unwrap());
+        assert!(!clean.contains("hunter2") && clean.contains("/etc/k") && clean.contains("b = 1"), "{clean}");
+    }
+}

@@ -1,0 +1,53 @@
+//! The four kinds of daemon, and where the package keeps the files of each.
+
+use std::{fmt, path::PathBuf};
+
+/// A kind of daemon.
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Role {
+    /// Metadata manager.
+    Mdm,
+    /// Storage server.
+    Sds,
+    /// Storage client.
+    Sdc,
+    /// Console.
+    Mgmt,
+}
+
+impl Role {
+    pub(crate) const ALL: [Self; 4] = [Self::Mdm, Self::Sds, Self::Sdc, Self::Mgmt];
+
+    pub(crate) const fn word(self) -> &'static str {
+        match self {
+            Self::Mdm => "mdm",
+            Self::Sds => "sds",
+            Self::Sdc => "sdc",
+            Self::Mgmt => "mgmt",
+        }
+    }
+
+    pub(crate) fn unit(self) -> String {
+        format!("pflex-{self}.service")
+    }
+
+    /// The configuration that the unit reads.
+    pub(crate) fn system_config(self) -> PathBuf {
+        format!("/etc/pflex/{self}.toml").into()
+    }
+
+    pub(crate) fn system_data_dir(self) -> PathBuf {
+        format!("/var/lib/pflex/{self}").into()
+    }
+
+    /// Where joining writes the configuration.
+    pub(crate) fn joined_config(self) -> PathBuf {
+        self.system_data_dir().join(format!("{self}.toml"))
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.word())
+    }
+}

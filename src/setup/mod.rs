@@ -1,0 +1,185 @@
+//! `pflex setup`: makes a daemon of the Debian package a member of a cluster, and has systemd run it.
+//!
+//! It only strings together what can be done by hand: `cluster init` or `--join` as the service's user, moving the configuration to
+//! `/etc/pflex`, and `systemctl enable --now`. Each step is skipped if it is done, so an interrupted run is simply repeated.
+
+mod account;
+mod trust;
+mod unit;
+
+use std::{
+    fs,
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use clap::Subcommand;
+use pflex_common::net::Endpoint;
+
+use crate::{
+    context::{self, ContextFile},
+    daemon::{Role, Settings, check::unreachable_name},
+    error::{Exit, Failure},
+    options::Options,
+    text_file,
+    units::{parse_host, parse_size},
+};
+use account::Account;
+
+/// The context by which root's commands find the cluster.
+const CONTEXT: &str = "system";
+/// For a daemon to become healthy: a server formats its disks, and an MDM fetches the state.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// Begin a new cluster with its first MDM on this host.
+    #[command(
+        after_help = "It shows the password of the user admin, this once.\n\nExample:\n  pflex setup init --address 10.0.0.1"
+    )]
+    Init {
+        /// Where other hosts reach this one: a name, or an IPv4 or IPv6 address.
+        #[arg(long, value_name = "HOST", value_parser = parse_host)]
+        address: String,
+    },
+    /// Add a metadata manager to a cluster.
+    #[command(after_help = "Example:\n  pflex setup mdm --join TOKEN@10.0.0.1:8001")]
+    Mdm(Join),
+    /// Add a storage server to a cluster.
+    #[command(after_help = "Example:\n  pflex setup sds --join TOKEN@10.0.0.1:8001 --device /dev/disk/by-id/nvme-1")]
+    Sds {
+        #[command(flatten)]
+        join: Join,
+        /// A blank disk, or a file to make in a directory that the user pflex can write. Once for each.
+        #[arg(long, value_name = "PATH", required = true)]
+        device: Vec<PathBuf>,
+        /// The size of files that are made, like 100GiB.
+        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+        device_size: Option<u64>,
+    },
+    /// Add a storage client to a cluster.
+    #[command(after_help = "Example:\n  pflex setup sdc --join file:/root/token")]
+    Sdc(Join),
+    /// Add a console to a cluster.
+    #[command(after_help = "Example:\n  pflex setup mgmt --join TOKEN@10.0.0.1:8001")]
+    Mgmt(Join),
+    /// After a restore: have this host's server, client and console trust the new authority, and restart them.
+    #[command(after_help = "Example:\n  pflex setup trust ca-cert.pem")]
+    Trust {
+        /// The restored MDM's tls/ca-cert.pem; - reads standard input.
+        file: PathBuf,
+    },
+    /// For pflex-sds.service: hand the configured raw disks to the service's user.
+    #[command(hide = true, after_help = "Example:\n  pflex setup grant-disks")]
+    GrantDisks,
+    /// For the systemd generator: print a drop-in with the mounts that a daemon needs.
+    #[command(hide = true, after_help = "Example:\n  pflex setup mounts sds")]
+    Mounts { role: Role },
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Join {
+    /// What `pflex cluster join-token create` printed; file:PATH reads it from a file, and - from standard input.
+    #[arg(long, value_name = "TOKEN@HOST:PORT")]
+    join: String,
+    /// Where other hosts reach this one [default: the address from which it reaches the MDM].
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    address: Option<String>,
+}
+
+pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
+    let (role, join, more) = match verb {
+        Verb::Trust { file } => return trust::install(&file),
+        Verb::GrantDisks => return unit::grant_disks(),
+        Verb::Mounts { role } => return unit::print_mounts(role),
+        Verb::Init { address } => {
+            let words = ["cluster", "init", "--for-service", &address_flag(&address)?].map(ToOwned::to_owned);
+            return set_up(Role::Mdm, &words, None, options);
+        }
+        Verb::Mdm(join) => (Role::Mdm, join, Vec::new()),
+        Verb::Sdc(join) => (Role::Sdc, join, Vec::new()),
+        Verb::Mgmt(join) => (Role::Mgmt, join, Vec::new()),
+        Verb::Sds { join, device, device_size } => {
+            let size = device_size.map(|size| Ok(format!("--device-size={size}")));
+            (Role::Sds, join, device.into_iter().map(device_flag).chain(size).collect::<Result<_, _>>()?)
+        }
+    };
+    let mut words = vec![role.to_string(), "--no-start".to_owned()];
+    words.extend(join.address.as_deref().map(address_flag).transpose()?.into_iter().chain(more));
+    set_up(role, &words, Some(&text_file::secret(&join.join)?), options)
+}
+
+/// Checked before the token is used up.
+fn address_flag(host: &str) -> Result<String, Failure> {
+    let endpoint = Endpoint::new(host, 0);
+    let foreign =
+        || std::net::TcpListener::bind(endpoint.to_string()).err().map(|_| format!("this host is not {host}"));
+    match unreachable_name(&endpoint).or_else(foreign) {
+        Some(why) => Err(Failure::new(Exit::Usage, format!("--address: {why}"))),
+        None => Ok(format!("--address={host}")),
+    }
+}
+
+/// Checked before the token is used up.
+fn device_flag(path: PathBuf) -> Result<String, Failure> {
+    let failed = |error| Failure::io(format!("--device {}", path.display()), error);
+    let absolute = std::path::absolute(&path).map_err(failed)?;
+    let needed = absolute.parent().filter(|_| !absolute.starts_with("/dev")).unwrap_or(&absolute);
+    fs::metadata(needed).map_err(failed)?;
+    Ok(format!("--device={}", absolute.display()))
+}
+
+/// `words` are the command that writes the daemon's configuration into its data directory.
+fn set_up(role: Role, words: &[String], token: Option<&str>, options: &Options) -> Result<(), Failure> {
+    let (account, config) = (Account::find()?, role.system_config());
+    if config.exists() {
+        eprintln!("{} exists and stays as it is; the arguments are not used", config.display());
+    } else {
+        if !role.joined_config().exists() {
+            enrol(role, &account, words, token)?;
+        }
+        account.adopt(&role.joined_config(), &config)?;
+    }
+    let settings = Settings::read(role.word(), &config)?;
+    if let Err(failure) = add_context(role, &settings) {
+        eprintln!("root's context file does not have the cluster: {failure}");
+    }
+    unit::start(role, &settings, options.timeout.unwrap_or(PATIENCE))?;
+    eprintln!("{} is running and starts at boot; its configuration is {}", role.unit(), config.display());
+    Ok(())
+}
+
+fn enrol(role: Role, account: &Account, words: &[String], token: Option<&str>) -> Result<(), Failure> {
+    let (dir, failed) = (role.system_data_dir(), |error| Failure::io(format!("set up the {role}"), error));
+    account.make_dir(&dir).map_err(failed)?;
+    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    command.args(words).arg("--data-dir").arg(dir).stdout(Stdio::inherit());
+    // In a file, because every user can read command lines.
+    let token = token.map(|token| account.secret_file(token)).transpose().map_err(failed)?;
+    command.args(token.as_ref().map(|file| format!("--join=file:{}", file.path().display())));
+    let output = account.running(&mut command).output().map_err(failed)?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    if output.status.success() {
+        // It also names the configuration, which is about to move.
+        said.lines().for_each(|line| eprintln!("{}", line.split("; its configuration").next().unwrap_or(line)));
+        return Ok(());
+    }
+    let exits = [Exit::Usage, Exit::NotFound, Exit::Conflict, Exit::NotAllowed, Exit::Unreachable, Exit::TimedOut];
+    let exit = exits.into_iter().find(|exit| output.status.code() == Some(*exit as i32));
+    Err(Failure::new(exit.unwrap_or(Exit::Failed), said.trim_start_matches("error: ")))
+}
+
+/// An MDM's certificate lets root in without a password, so the other daemons of its host leave the context alone.
+fn add_context(role: Role, settings: &Settings) -> Result<(), Failure> {
+    let Some(tls) = settings.tls_dir().filter(|_| role == Role::Mdm || !Role::Mdm.system_config().exists()) else {
+        return Ok(());
+    };
+    let mut mdm = settings.mdms();
+    let own = settings.listener("api").map(|(_, api)| api).filter(|api| !api.is_wildcard() && !mdm.contains(api));
+    mdm.extend(own);
+    if let Some(before) = ContextFile::change(&context::path()?, |file| file.set_secured(CONTEXT, mdm, tls.into()))? {
+        eprintln!("commands go to this cluster now; `--context {before}` is the one of before");
+    }
+    Ok(())
+}

@@ -1,0 +1,42 @@
+//! `pflex setup trust`: the one step of a restore that the cluster cannot take over the network, because nobody trusts it yet.
+
+use std::{fs, io, path::Path};
+
+use pflex_common::tls::{self, AUTHORITY};
+
+use super::{Account, unit::systemctl};
+use crate::{
+    daemon::{RENEWAL_DUE, Role, Settings},
+    error::{Exit, Failure},
+    text_file,
+};
+
+/// MDMs are left out: the restored one has the authority, and those from before the restore must never run again.
+pub(super) fn install(file: &Path) -> Result<(), Failure> {
+    let account = Account::find()?;
+    let authorities =
+        if file == Path::new("-") { text_file::secret("-")? + "\n" } else { text_file::read("certificate", file)? };
+    if !is_certificate(&authorities).map_err(|error| Failure::io("check the certificate", error))? {
+        return Err(Failure::new(Exit::Usage, format!("{} has no certificate; nothing was changed", file.display())));
+    }
+    for role in [Role::Sds, Role::Sdc, Role::Mgmt].into_iter().filter(|role| role.system_config().exists()) {
+        let (settings, unit) = (Settings::read(role.word(), &role.system_config())?, role.unit());
+        let Some(dir) = settings.tls_dir() else { continue };
+        // With its renewal due, it gets a certificate of the new authority at once.
+        for (name, text) in [(RENEWAL_DUE, "0"), (AUTHORITY, &authorities)] {
+            let path = dir.join(name);
+            account.replace(&path, text).map_err(|error| Failure::io(format!("write {}", path.display()), error))?;
+        }
+        systemctl(&["try-restart", &unit])
+            .map_err(|why| Failure::new(Exit::Failed, format!("restart {unit}: {why}")))?;
+        eprintln!("{unit} trusts the authority now");
+    }
+    Ok(())
+}
+
+/// Read as a daemon would read it.
+fn is_certificate(text: &str) -> io::Result<bool> {
+    let dir = tempfile::tempdir()?;
+    fs::write(dir.path().join(AUTHORITY), text)?;
+    Ok(tls::authority(dir.path()).is_ok_and(|roots| !roots.is_empty()))
+}

@@ -1,0 +1,91 @@
+//! A daemon's systemd unit: starting it, and what the unit itself needs to know of the configuration.
+
+use std::{
+    fs,
+    os::unix::fs::FileTypeExt as _,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use pflex_common::net::{Endpoint, fetch_page, identity};
+
+use super::Account;
+use crate::{
+    daemon::{Role, Settings},
+    error::{Exit, Failure},
+    output,
+    units::format_duration,
+};
+
+const POLL: Duration = Duration::from_millis(250);
+/// A daemon that waits for the cluster accepts the connection and does not answer.
+const ONE_PROBE: Duration = Duration::from_secs(2);
+
+/// Enables and starts the unit, and waits until the daemon says that it is well.
+pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Result<(), Failure> {
+    let (unit, started) = (role.unit(), Instant::now());
+    let failed = |exit, why: &str| {
+        Failure::new(exit, format!("start {unit}: {why}"))
+            .remedy(format!("see `journalctl -u {unit}`, mend the cause and run this again"))
+    };
+    // The reload that comes with `enable` runs the generator.
+    systemctl(&["enable", "--now", &unit]).map_err(|why| failed(Exit::Failed, &why))?;
+    let Some((_, endpoint)) = settings.listener("api").or_else(|| settings.listener("management")) else {
+        return Ok(());
+    };
+    if let Some(dir) = settings.tls_dir() {
+        identity::trust(dir).map_err(|error| failed(Exit::Failed, &error.to_string()))?;
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
+    while !runtime.block_on(is_well(&endpoint.on_this_host())) {
+        systemctl(&["is-active", &unit]).map_err(|_| failed(Exit::Failed, "the daemon has ended"))?;
+        if started.elapsed() > patience {
+            return Err(failed(Exit::TimedOut, &format!("it is not healthy after {}", format_duration(patience))));
+        }
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+/// Membership of the group `disk` would give the server every disk, the system's too. A disk that cannot be handed over is no reason
+/// to keep the others from serving, and the daemon itself reports a configuration that it cannot read.
+pub(super) fn grant_disks() -> Result<(), Failure> {
+    let account = Account::find()?;
+    for path in Settings::read(Role::Sds.word(), &Role::Sds.system_config())?.devices() {
+        // Outside /dev the service's user could have put a link to another disk in the place of its file.
+        let is_disk = path.starts_with("/dev")
+            && !path.starts_with("/dev/shm")
+            && fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device());
+        if is_disk && let Err(error) = account.own(&path) {
+            eprintln!("cannot hand over {}: {error}", path.display());
+        }
+    }
+    Ok(())
+}
+
+/// Raw disks are left out: a server starts without one that has failed.
+pub(super) fn print_mounts(role: Role) -> Result<(), Failure> {
+    let settings = Settings::read(role.word(), &role.system_config())?;
+    let paths = settings.data_dir().into_iter().chain(settings.tls_dir().map(Path::to_owned)).chain(settings.devices());
+    let lines: Vec<_> = paths.filter(|path| !path.starts_with("/dev")).map(|path| requirement(&path)).collect();
+    output::write_out(&format!("[Unit]\n{}", lines.concat()))
+}
+
+fn requirement(path: &Path) -> String {
+    let quoted =
+        path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('\n', " ");
+    format!("RequiresMountsFor=\"{quoted}\"\n")
+}
+
+async fn is_well(endpoint: &Endpoint) -> bool {
+    matches!(tokio::time::timeout(ONE_PROBE, fetch_page(endpoint, "/health")).await, Ok(Ok((200, _))))
+}
+
+pub(super) fn systemctl(words: &[&str]) -> Result<(), String> {
+    let output = Command::new("systemctl").arg("--quiet").args(words).output();
+    let output = output.map_err(|error| format!("cannot run systemctl: {error}"))?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    if output.status.success() { Ok(()) } else { Err(format!("systemctl failed: {}", said.trim())) }
+}
