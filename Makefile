@@ -16,7 +16,7 @@ export PFLEX ?= $(abspath $(TARGET_DIR)/$(if $(filter dev,$(PROFILE)),debug,$(PR
 ARGS ?=
 PEER ?=
 
-.PHONY: help setup setup-build rocksdb build up down metrics-page check test test-telemetry fix demo acceptance partitions bench bench-rebuild bench-store bench-fair bench-nbd bench-auth bench-telemetry bench-tls bench-mdm bench-console clean deny fuzz errands
+.PHONY: help setup setup-build rocksdb build up down metrics-page check test test-telemetry fix demo acceptance partitions bench bench-rebuild bench-store bench-fair bench-nbd bench-auth bench-telemetry bench-tls bench-mdm bench-console clean deny fuzz errands deb test-deploy
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' Makefile
@@ -72,6 +72,14 @@ test-powerflex: setup build ## PyPowerFlex, Ansible and Cinder from PyPI against
 
 bench-powerflex: setup build ## calls a second through the PowerFlex API
 	@scripts/test-powerflex.sh load
+
+deb: build ## Debian packages of the program and of its debug data, in target/deb
+	@scripts/setup.sh deb
+	@scripts/deb.sh $(ARGS)
+
+test-deploy: build ## as root: packages, the three-server guide, containers, a rolling upgrade and back; PREVIOUS=BINARY saves a build
+	@scripts/setup.sh deploy
+	@PREVIOUS="$(PREVIOUS)" scripts/test-deploy.sh $(ARGS)
 
 fuzz: rocksdb ## an hour of fuzzing on what comes in from the network; ARGS="--minutes 5 nbd" for less
 	@scripts/fuzz.sh $(ARGS)

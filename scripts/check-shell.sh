@@ -3,7 +3,7 @@
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-scripts=(scripts/*.sh .ci/run)
+scripts=(scripts/*.sh .ci/run deploy/debian/{postinst,prerm,postrm} deploy/systemd/pflex-generator deploy/container/pflex-container)
 for script in "${scripts[@]}"; do bash -n "$script"; done
 # Most scripts are run by targets outside `make test`, where a missing mode bit would go unnoticed.
 for script in scripts/*.{sh,py}; do
