@@ -34,7 +34,7 @@ class Cluster:
         for host in self.roles:
             eventually(lambda: self.runs(host, self.old))
         first.run("""/opt/pflex pool create default --domain default; /opt/pflex volume create db --size 1GiB
-                     /opt/pflex volume map db sdc1 --wait; /opt/pflex status""")
+                     /opt/pflex volume map db sdc1; /opt/pflex status""")
 
     def runs(self, host, version):
         rows = [row for row in self.first.ask("health") if row["address"].startswith(f"{host.address}:") and row["kind"] != "mgmt"]

@@ -1,23 +1,28 @@
 //! `pflex volume map --wait`: done when the client serves the volume. Mapping is a fact of the cluster at once; the client
-//! hears of it a moment later, and only its own word counts, given at its NBD port.
+//! hears of it a moment later, and only its own word counts, given at its NBD port or, if only its own host reaches that, at
+//! its management port.
 
 use std::{
     net::ToSocketAddrs as _,
     time::{Duration, Instant},
 };
 
-use pflex_proto::pb::{Volume, admin_client::AdminClient};
+use pflex_common::net::Endpoint;
+use pflex_proto::pb::{Addresses, Volume, admin_client::AdminClient};
 
 use crate::{
     cli::names::{one, only},
     client::{Freshness, Session, ask},
     error::{Exit, Failure},
     local::nbd_probe,
+    probe::{self, Answer},
     units::format_duration,
 };
 
 /// Between two questions.
 const PAUSE: Duration = Duration::from_millis(50);
+/// For one answer of the management port.
+const ANSWER: Duration = Duration::from_secs(2);
 
 pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + session.timeout();
@@ -39,9 +44,20 @@ pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &s
 async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
     let row = only(ask!(session, what, fresh, AdminClient.list_sdcs(one(fresh, sdc)))?.sdcs, "sdc", sdc)?;
-    let nbd = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default().nbd;
+    let Addresses { nbd, management, .. } = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default();
     if nbd.is_empty() {
         return Ok(Some(format!("{sdc} has not registered")));
+    }
+    // Its loopback address is not ours: nobody would answer there, or another client.
+    let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
+    if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(|endpoint| is_private && !endpoint.is_local()) {
+        return Ok(match probe::client(endpoint, ANSWER).await {
+            Answer::Serves(stats) if stats.volumes.iter().any(|served| served.volume_id == volume.id) => None,
+            Answer::Serves(_) => Some(format!("{sdc} does not serve it")),
+            Answer::Nobody | Answer::Silent | Answer::Unreachable => {
+                Some(format!("{sdc} does not answer at {management}"))
+            }
+        });
     }
     let Some(address) = nbd.to_socket_addrs().ok().and_then(|mut all| all.next()) else {
         return Ok(Some(format!("{sdc} cannot be reached at {nbd} from here")));
