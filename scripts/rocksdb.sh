@@ -74,6 +74,9 @@ batches() {
   mv "$list.new" "$list"
 }
 
+# Without LZ4 a library cannot open the stores that other builds wrote.
+is_complete() { grep -qs LZ4_decompress_safe "$1"; }
+
 build() {
   local work=$cache/.build-$key archive
   rm -rf "$work"
@@ -85,10 +88,11 @@ build() {
   batches "$work"
   package "$work" "path = \"crate\""
   say "rocksdb: compiling $key, once for this machine; about six minutes on two cores"
+  # The copy is a member of the workspace, so its features come from the command line and not from the package above.
   # A process group of its own, so that stopping this script stops the compilers too.
   (cd "$work" && exec env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC -u RUSTFLAGS -u CARGO_ENCODED_RUSTFLAGS \
     CXX="$root/scripts/rocksdb-cxx.sh" PFLEX_CXX="${CXX:-c++}" CARGO_TARGET_DIR="$work/target" \
-    setsid cargo build --quiet --release --package librocksdb-sys) >"$work/log" 2>&1 9>&- &
+    setsid cargo build --quiet --release --package librocksdb-sys --features $features) >"$work/log" 2>&1 9>&- &
   pid=$! # global, as is reporter: the trap reads them after this function is gone
   progress "$pid" "$work" 9>&- &
   reporter=$!
@@ -100,6 +104,7 @@ build() {
   [ -s "$archive" ] || die "RocksDB compiled, but left no librocksdb.a under $work/target"
   # Parts of batches that had to be halved, if any.
   find "$work/crate/rocksdb/batch" -name '*.o' -exec ar qs "$archive" {} +
+  is_complete "$archive" || die "RocksDB compiled without LZ4; the log is $work/log"
   strip --strip-debug -o "$dir/.librocksdb.a.new" "$archive"
   sync "$dir/.librocksdb.a.new"
   mv "$dir/.librocksdb.a.new" "$dir/librocksdb.a"
@@ -107,12 +112,14 @@ build() {
   say "rocksdb: $dir/librocksdb.a is ready"
 }
 
-if [ ! -s "$dir/librocksdb.a" ]; then
+if ! is_complete "$dir/librocksdb.a"; then
   mkdir -p "$cache"
   exec 9>"$cache/.lock-$key"
   flock --nonblock 9 || { say "rocksdb: another build of $key is running; waiting for it"; flock 9; }
-  [ -s "$dir/librocksdb.a" ] || build
+  is_complete "$dir/librocksdb.a" || build
   exec 9>&-
+  # Cargo does not notice that a library was replaced.
+  rm -rf "$target_dir"/*/.fingerprint/librocksdb-sys-*
 fi
 
 config=$root/.cargo/config.toml

@@ -97,4 +97,18 @@ fn goes_on(commit: &str, port_offset: u16, users: &str) {
     sample.expect(0, "down --dir DIR");
     start_and_compare(&written);
     assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains("features of format 8"));
+    for store in ["mdm1/data/raft.db", "mdm1/data/state-0000000001", "sds1/data/sds_local.db"] {
+        // The first release counted directories from 0.
+        let places = [store.to_owned(), store.replacen('1', "0", 1)].map(|store| sample.dir.path().join(store));
+        assert_uncompressed(places.iter().find(|store| store.exists()).unwrap());
+    }
+}
+
+/// Some builds of 0.1.0 cannot read compressed tables, and there would be no way back to them.
+fn assert_uncompressed(store: &Path) {
+    let names = fs::read_dir(store).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let options = fs::read_to_string(store.join(names.filter(|name| name.starts_with("OPTIONS-")).max().unwrap()));
+    for table in options.unwrap().split("[CFOptions ").skip(1).filter(|table| !table.starts_with("\"default\"")) {
+        assert!(table.contains(" compression=kNoCompression"), "{} compresses", store.display());
+    }
 }

@@ -65,7 +65,7 @@ class Lab:
         """The main package of this build; its debug package lies beside it."""
         dir = self.dir.parent / f"deb-{revision}"
         if not dir.exists():
-            run(f"DPKG_DEB_COMPRESSOR_TYPE=none '{ROOT}/scripts/deb.sh' '{dir}' {revision}")
+            run(f"DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 '{ROOT}/scripts/deb.sh' '{dir}' {revision}")
         return next(dir.glob("pflex_*.deb"))
 
     def publish_names(self):

@@ -58,6 +58,8 @@ fn options(create: bool) -> Options {
 fn column_options() -> Options {
     let mut options = Options::default();
     options.set_write_buffer_size(MEMTABLE_BYTES);
+    // Some builds of 0.1.0 have no LZ4, which is the default, and must be able to read this.
+    options.set_compression_type(rocksdb::DBCompressionType::None);
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     options.set_block_based_table_factory(&blocks);

@@ -218,6 +218,8 @@ fn columns() -> Vec<ColumnFamilyDescriptor> {
 fn table_options() -> Options {
     let mut options = Options::default();
     options.set_write_buffer_size(4 << 20);
+    // Some builds of 0.1.0 have no LZ4, which is the default, and must be able to read this.
+    options.set_compression_type(rocksdb::DBCompressionType::None);
     options
 }
 

@@ -43,6 +43,8 @@ impl LocalDb {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+        // Some builds of 0.1.0 have no LZ4, which is the default, and must be able to read this.
+        options.set_compression_type(rocksdb::DBCompressionType::None);
         options.set_keep_log_file_num(4);
         // An unsynced tail may be torn; whether anything else is missing the mark tells.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
