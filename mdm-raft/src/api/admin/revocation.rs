@@ -15,6 +15,8 @@ const WAIT: Duration = Duration::from_millis(1_200);
 impl Api {
     /// Waits a little for every SDS that may serve the volume; returns the names of those that have not confirmed.
     pub(super) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
+        // Servers hear only of revisions that change the map, and a repeated command changes nothing.
+        let revision = revision.min(self.group().map_revision());
         let mut beats = self.liveness().beats();
         let deadline = tokio::time::Instant::now() + WAIT;
         loop {

@@ -152,6 +152,11 @@ impl Group {
         self.0.shared.subscribe()
     }
 
+    /// No command after this one that was answered here has changed the map.
+    pub fn map_revision(&self) -> Revision {
+        self.0.shared.map_revision()
+    }
+
     /// Runs `f` on the state as applied here, however old that is.
     pub fn read_stale<T>(&self, f: impl FnOnce(&State) -> T) -> (Revision, T) {
         self.0.shared.read(f)

@@ -46,6 +46,8 @@ struct Shared {
     state: RwLock<Versioned>,
     /// Of the cluster in `state`, beside it: each request asks for it, and must not wait for an apply.
     generation: AtomicU64,
+    /// See [`SharedState::map_revision`].
+    map_revision: AtomicU64,
     clock: Mutex<LogClock>,
     /// The rows on disk, for a backup: it must not hold up applying as a read of the state would.
     database: Mutex<Arc<StateDatabase>>,
@@ -61,6 +63,7 @@ impl SharedState {
     pub(super) fn new(state: State, mark: &Mark, database: Arc<StateDatabase>) -> Self {
         Self(Arc::new(Shared {
             generation: AtomicU64::new(generation_of(&state)),
+            map_revision: AtomicU64::new(mark.revision.get()),
             state: RwLock::new(Versioned { state, revision: mark.revision }),
             clock: Mutex::new(LogClock::new(mark.log_time, Instant::now())),
             database: Mutex::new(database),
@@ -105,6 +108,11 @@ impl SharedState {
         ClusterGeneration(self.0.generation.load(Ordering::Acquire))
     }
 
+    /// No command after this one that was answered here has changed the map.
+    pub fn map_revision(&self) -> Revision {
+        Revision(self.0.map_revision.load(Ordering::Acquire))
+    }
+
     /// Everything applied so far, as rows on disk.
     pub(in crate::raft) fn database(&self) -> Arc<StateDatabase> {
         self.0.database.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -121,6 +129,8 @@ impl SharedState {
     }
 
     pub(super) fn publish(&self, committed: Committed) {
+        let (Committed::Changed { revision, .. } | Committed::Replaced { revision }) = &committed;
+        self.0.map_revision.store(revision.get(), Ordering::Release);
         // No subscriber is no error.
         drop(self.0.events.send(committed));
     }
