@@ -110,7 +110,8 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
             let Some(pool) = &row.pool else { continue };
             let note = format!("{} copies, {} groups, {}", pool.copies, pool.pg_count, format_size(row.capacity_bytes));
             let mut pool_node = Node::new("pool", &pool.name, note);
-            let inside: Vec<_> = volumes.iter().filter(|volume| volume.pool_id == pool.id).collect();
+            let inside: Vec<_> =
+                volumes.iter().filter(|volume| volume.pool_id == pool.id && volume.snapshot_of == 0).collect();
             for volume in inside.iter().take(LISTED) {
                 let name = |id| of_kind(ComponentKind::Sdc).find(|row| row.id == id).map(|row| row.name.clone());
                 let mapped: Vec<String> = volume.mappings.iter().filter_map(|m| name(m.sdc_id)).collect();

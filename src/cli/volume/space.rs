@@ -8,7 +8,7 @@ use crate::{
     output::{Record, Value},
 };
 
-/// Only a leader knows the figures. They are null rather than too low while a server has not counted.
+/// Only a leader knows the figures. Counting a large pool takes minutes, so they are shown meanwhile, too.
 pub(in crate::cli) async fn added(
     record: Record,
     session: &Session,
@@ -20,12 +20,13 @@ pub(in crate::cli) async fn added(
         Freshness::Stale => None,
         Freshness::Linearizable => match ask!(session, &what, fresh, SnapshotsClient.usage(request)) {
             Err(failure) if failure.is_of_an_unknown_method() => None,
-            usage => Some(usage?).filter(|usage| usage.complete),
+            usage => Some(usage?),
         },
     };
     Ok(record
         .detail("written_bytes", "WRITTEN", usage.map(|usage| Value::Bytes(usage.written_bytes)))
         .detail("snapshot_bytes", "HELD BY SNAPSHOTS", usage.map(|usage| Value::Bytes(usage.snapshot_bytes)))
         .detail("tree_bytes", "WHOLE TREE", usage.map(|usage| Value::Bytes(usage.tree_bytes)))
-        .detail("chunks_to_merge", "CHUNKS TO MERGE", usage.map(|usage| usage.chunks_to_merge)))
+        .detail("chunks_to_merge", "CHUNKS TO MERGE", usage.map(|usage| usage.chunks_to_merge))
+        .detail("space_counted", "ALL COUNTED", usage.is_some_and(|usage| usage.complete)))
 }

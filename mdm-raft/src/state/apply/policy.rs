@@ -82,7 +82,7 @@ impl State {
             return created(id.0, true);
         }
         if self.policies.len() >= MAX_POLICIES {
-            return Err(validate::limit(object, MAX_POLICIES, "policies"));
+            return Err(validate::limit(object, MAX_POLICIES, "schedules"));
         }
         let CutId(id) = self.next_cut();
         let last = Minute::of(context.log_time);
@@ -93,7 +93,7 @@ impl State {
     pub(super) fn set_policy_deed(set: &proto::SetPolicy) -> Deed {
         let keep = set.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let what = format!("a snapshot each {} minutes, of which {keep} stay", set.every_minutes);
-        Deed::new("policy.set", format!("policy {}", set.name), what)
+        Deed::new("schedule.set", format!("schedule {}", set.name), what)
     }
 
     /// Its snapshots stay, as any others.
@@ -106,7 +106,7 @@ impl State {
     }
 
     pub(super) fn delete_policy_deed(delete: &proto::DeletePolicy) -> Deed {
-        Deed::new("policy.delete", format!("policy {}", delete.name), "deleted; its snapshots stay")
+        Deed::new("schedule.delete", format!("schedule {}", delete.name), "deleted; its snapshots stay")
     }
 
     /// Has a volume follow a policy, or none.
@@ -119,11 +119,11 @@ impl State {
         }
         let policy = self.named_policy(&follow.policy)?.id;
         if frozen {
-            let what = "it is a snapshot and never changes; a policy is for what is written";
+            let what = "it is a snapshot and never changes; a schedule is for what is written";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if self.followers(policy).filter(|other| other.id != id).count() >= MAX_CUT_VOLUMES {
-            return Err(validate::limit(object, MAX_CUT_VOLUMES, "volumes of one policy"));
+            return Err(validate::limit(object, MAX_CUT_VOLUMES, "volumes of one schedule"));
         }
         self.volumes.update(id, |volume| volume.policy = Some(policy));
         done(id.get())
@@ -131,17 +131,17 @@ impl State {
 
     pub(super) fn follow_policy_deed(follow: &proto::FollowPolicy) -> Deed {
         let what = match follow.policy.as_str() {
-            "" => "follows no policy any more".to_owned(),
-            policy => format!("follows policy {policy}"),
+            "" => "follows no schedule any more".to_owned(),
+            policy => format!("follows schedule {policy}"),
         };
-        Deed::new("volume.policy", format!("volume {}", follow.volume), what)
+        Deed::new("volume.schedule", format!("volume {}", follow.volume), what)
     }
 
     /// Snapshots of all volumes of a policy at one moment. One that cannot be taken now is left out, and the event says
     /// so: the others do not wait for it.
     pub(super) fn run_tick(&mut self, context: Context, run: &proto::RunTick) -> Effect {
         let (id, minute) = (PolicyId(run.policy_id), Minute(run.minute));
-        let object = format!("policy {id}");
+        let object = format!("schedule {id}");
         let Some(policy) = self.policies.get(id).cloned() else {
             return Err(Refusal::new(ErrorCode::NotFound, object, "it was deleted"));
         };
@@ -192,7 +192,7 @@ impl State {
             );
         }
         let severity = if left.is_empty() && missed == 0 { Severity::Info } else { Severity::Warning };
-        Deed::new("policy.tick", format!("policy {name}"), what).severe(severity)
+        Deed::new("schedule.tick", format!("schedule {name}"), what).severe(severity)
     }
 
     /// What a policy has too many of since a tick, of these volumes: the oldest of each level. What is mapped, written,
