@@ -11,7 +11,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pflex_proto::ids::{ByteCount, ByteOffset};
+use pflex_proto::ids::{ByteCount, ByteOffset, VolumeId};
 use tokio_util::sync::CancellationToken;
 
 pub use extents::{Extent, ExtentState, Extents};
@@ -141,6 +141,17 @@ pub trait BlockBackend: Send + Sync + 'static {
     fn extents(&self, range: ByteRange, _most: usize) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {
         std::future::ready(Ok(vec![Extent { length: range.length, state: ExtentState::Data }]))
     }
+
+    /// As [`extents`](Self::extents), of what differs from a snapshot that [`Exports::base`] found: data may differ, a hole is
+    /// the same in both.
+    fn changes(
+        &self,
+        _since: VolumeId,
+        _range: ByteRange,
+        _most: usize,
+    ) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {
+        std::future::ready(Err(IoError::NotSupported("this export has no snapshots")))
+    }
 }
 
 /// An export as a list shows it.
@@ -222,4 +233,9 @@ pub trait Exports: Send + Sync + 'static {
 
     /// Opens one by name. The empty name is the default export: the only one where there is only one.
     fn open(&self, name: &str) -> impl Future<Output = Result<Export<Self::Backend>, OpenError>> + Send;
+
+    /// The snapshot of this name, if an export can be compared with it.
+    fn base(&self, _export: &ExportInfo, _snapshot: &str) -> Option<VolumeId> {
+        None
+    }
 }

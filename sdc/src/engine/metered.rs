@@ -14,7 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use pflex_common::histogram::Histogram;
 use pflex_common::telemetry::trace::{self, Context, Started};
-use pflex_proto::ids::{ByteCount, ByteOffset};
+use pflex_proto::ids::{ByteCount, ByteOffset, VolumeId};
 use tokio_util::sync::CancellationToken;
 
 use super::limits::Throttle;
@@ -185,5 +185,9 @@ impl BlockBackend for MeteredBackend {
 
     async fn extents(&self, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
         self.volume.extents(range, most).await
+    }
+
+    async fn changes(&self, since: VolumeId, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
+        self.volume.volume().changes(since, range, most).await
     }
 }

@@ -33,8 +33,8 @@ use super::handshake::{Agreed, Tls};
 use super::negotiation::{Negotiated, negotiate};
 use super::reply::{Failure, Reply};
 use super::request::{self, Answer, Command, Parsed, Request};
-use super::wire::{ErrorCode, Violation};
-use crate::block::{BlockBackend, Export, Exports, Extent, ExtentState, IoError, Payload};
+use super::wire::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation};
+use crate::block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload};
 use crate::buffers::{Output, poll_fill};
 
 /// Requests of one connection that run at the same time. Clients keep at most 64 to 128 in flight.
@@ -154,7 +154,8 @@ impl Bounds<'_> {
 /// What a command brought.
 enum Brought {
     Payload(Payload),
-    Extents(Vec<Extent>),
+    /// By the id of their context.
+    Extents(Vec<(u32, Vec<Extent>)>),
 }
 
 /// A request that has run.
@@ -261,7 +262,7 @@ where
                 }
                 let mut progress = self.poll_fill(context)?;
                 while let Some(Startable { reply, answer, command }) = self.next_to_start(context)? {
-                    futures.push(execute(Arc::clone(&self.export.backend), reply, answer, command));
+                    futures.push(execute(Arc::clone(&self.export.backend), self.agreed, reply, answer, command));
                 }
                 while let Poll::Ready(Some(done)) = Pin::new(&mut futures).poll_next(context) {
                     self.finish(done);
@@ -490,7 +491,13 @@ where
 }
 
 /// Runs one command on the backend.
-async fn execute<B: BlockBackend>(backend: Arc<B>, reply: Reply, answer: Answer, command: Command) -> Completion {
+async fn execute<B: BlockBackend>(
+    backend: Arc<B>,
+    agreed: Agreed,
+    reply: Reply,
+    answer: Answer,
+    command: Command,
+) -> Completion {
     let weight = command.weight();
     let nothing = |()| Payload::from(Bytes::new());
     let outcome = match command {
@@ -501,16 +508,36 @@ async fn execute<B: BlockBackend>(backend: Arc<B>, reply: Reply, answer: Answer,
         Command::WriteZeroes(range, options) => backend.write_zeroes(range, options).await.map(nothing),
         Command::Cache(range) => backend.cache(range).await.map(nothing),
         Command::BlockStatus(range, most) => {
-            let extents = match backend.extents(range, most).await {
-                Ok(extents) if !extents.is_empty() => Ok(extents),
-                Err(error @ (IoError::ShuttingDown | IoError::Unmapped(_))) => Err(error),
-                // What cannot be known is data: the document allows to say so at any time.
-                Ok(_) | Err(_) => Ok(vec![Extent { length: range.length, state: ExtentState::Data }]),
-            };
+            // Boxed, so that the future of every read and write is not as large as this one.
+            let extents = Box::pin(block_status(&*backend, agreed, range, most)).await;
             return Completion { reply, answer, weight, outcome: extents.map(Brought::Extents) };
         }
         // Both are answered before anything runs.
         Command::Nothing | Command::Disconnect => Ok(Payload::default()),
     };
     Completion { reply, answer, weight, outcome: outcome.map(Brought::Payload) }
+}
+
+/// The extents of each context that was chosen, about `most` in all.
+async fn block_status(
+    backend: &impl BlockBackend,
+    agreed: Agreed,
+    range: ByteRange,
+    most: usize,
+) -> Result<Vec<(u32, Vec<Extent>)>, IoError> {
+    let most = if agreed.allocation && agreed.since.is_some() { most.div_ceil(2) } else { most };
+    let mut contexts = Vec::new();
+    if agreed.allocation {
+        let extents = match backend.extents(range, most).await {
+            Ok(extents) if !extents.is_empty() => extents,
+            Err(error @ (IoError::ShuttingDown | IoError::Unmapped(_))) => return Err(error),
+            // What cannot be known is data: the document allows to say so at any time.
+            Ok(_) | Err(_) => vec![Extent { length: range.length, state: ExtentState::Data }],
+        };
+        contexts.push((BASE_ALLOCATION_ID, extents));
+    }
+    if let Some(since) = agreed.since {
+        contexts.push((SINCE_ID, backend.changes(since, range, most).await?));
+    }
+    Ok(contexts)
 }

@@ -50,8 +50,10 @@ where
                 }
                 handshake.list_ends(&mut output);
             }
-            Ok(Event::Meta(request)) => {
+            Ok(Event::Meta(mut request)) => {
                 let outcome = exports.open(&request.name).await;
+                let compared = outcome.as_ref().ok().zip(request.since.as_deref());
+                request.base = compared.and_then(|(export, snapshot)| exports.base(&export.info, snapshot));
                 handshake.found(&request, outcome.as_ref().map(|export| &export.info), &mut output);
             }
             Ok(Event::Open(request)) => {

@@ -136,15 +136,22 @@ impl Reply {
         payload.pieces().for_each(|piece| output.put_bytes(piece));
     }
 
-    /// The extents of a block status request; there is at least one.
-    pub(super) fn extents(self, output: &mut Output, extents: &[Extent]) {
-        let flags = |extent: &Extent| match extent.state {
-            ExtentState::Data => 0,
-            ExtentState::Hole => state::HOLE | state::ZERO,
+    /// The answer to a block status request: a chunk for each context, by its id. Each has at least one extent.
+    pub(super) fn extents(self, output: &mut Output, contexts: &[(u32, Vec<Extent>)]) {
+        for (nth, (id, extents)) in (1..).zip(contexts) {
+            self.context(output, *id, extents, if nth == contexts.len() { chunk::FLAG_DONE } else { 0 });
+        }
+    }
+
+    fn context(self, output: &mut Output, id: u32, extents: &[Extent], done: u16) {
+        let flags = |extent: &Extent| match (id == BASE_ALLOCATION_ID, extent.state) {
+            (true, ExtentState::Hole) => state::HOLE | state::ZERO,
+            (false, ExtentState::Data) => state::CHANGED,
+            (true, ExtentState::Data) | (false, ExtentState::Hole) => 0,
         };
         if self.mode == Mode::Extended {
-            self.chunk(output, chunk::FLAG_DONE, chunk::BLOCK_STATUS_EXT, 8 + 16 * extents.len() as u32);
-            output.put(&BASE_ALLOCATION_ID.to_be_bytes());
+            self.chunk(output, done, chunk::BLOCK_STATUS_EXT, 8 + 16 * extents.len() as u32);
+            output.put(&id.to_be_bytes());
             output.put(&(extents.len() as u32).to_be_bytes());
             for extent in extents {
                 output.put(&extent.length.0.to_be_bytes());
@@ -152,8 +159,8 @@ impl Reply {
             }
             return;
         }
-        self.chunk(output, chunk::FLAG_DONE, chunk::BLOCK_STATUS, 4 + 8 * extents.len() as u32);
-        output.put(&BASE_ALLOCATION_ID.to_be_bytes());
+        self.chunk(output, done, chunk::BLOCK_STATUS, 4 + 8 * extents.len() as u32);
+        output.put(&id.to_be_bytes());
         for extent in extents {
             // The lengths add up to no more than the request's, which has 32 bits here.
             output.put(&(extent.length.0 as u32).to_be_bytes());

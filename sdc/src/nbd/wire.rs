@@ -117,15 +117,21 @@ pub mod chunk {
     pub const ERROR: u16 = 0x8001;
 }
 
-/// The only metadata context: which parts of an export take space.
+/// The metadata context that tells which parts of an export take space.
 pub const BASE_ALLOCATION: &str = "base:allocation";
 /// Its id on every connection.
 pub const BASE_ALLOCATION_ID: u32 = 1;
-/// Status flags of that context.
+/// With the name of a snapshot behind it, the context of what differs from that snapshot.
+pub const SINCE: &str = "pflex:since:";
+/// Its id. A connection has one such context at most.
+pub const SINCE_ID: u32 = 2;
+/// Status flags of those contexts.
 pub mod state {
     #![allow(missing_docs, reason = "the document's names")]
     pub const HOLE: u32 = 1 << 0;
     pub const ZERO: u32 = 1 << 1;
+    /// Of `pflex:since:`, as in the dirty bitmaps of qemu.
+    pub const CHANGED: u32 = 1 << 0;
 }
 
 /// What was agreed on for the messages of the transmission phase.

@@ -7,12 +7,13 @@
 mod meta;
 
 use bytes::{Buf, BufMut, BytesMut};
+use pflex_proto::ids::VolumeId;
 
 pub use self::meta::MetaRequest;
 use super::wire::{
     BASE_ALLOCATION, BASE_ALLOCATION_ID, FLAG_FIXED_NEWSTYLE, FLAG_NO_ZEROES, INIT_MAGIC, MAXIMUM_OPTION_LENGTH,
     MAXIMUM_PAYLOAD, MAXIMUM_SKIPPED_OPTION, MAXIMUM_STRING, Mode, OPTION_MAGIC, OPTION_REPLY_MAGIC,
-    PREFERRED_BLOCK_SIZE, Violation, info, option, rep, transmission_flags,
+    PREFERRED_BLOCK_SIZE, SINCE, SINCE_ID, Violation, info, option, rep, transmission_flags,
 };
 use crate::block::{ExportInfo, ExportSummary, OpenError};
 
@@ -78,6 +79,8 @@ pub struct Agreed {
     pub mode: Mode,
     /// Whether BLOCK_STATUS tells of `base:allocation`.
     pub allocation: bool,
+    /// The snapshot from which it tells the differences.
+    pub since: Option<VolumeId>,
 }
 
 /// One connection's handshake.
@@ -87,9 +90,10 @@ pub struct Handshake {
     flags_seen: bool,
     no_zeroes: bool,
     mode: Mode,
-    /// The export for which `base:allocation` was chosen, by its canonical name.
-    allocation_of: Option<String>,
+    /// The contexts that were chosen, with the canonical name of their export.
+    chosen: Option<MetaRequest>,
     allocation: bool,
+    since: Option<VolumeId>,
     /// Bytes of a refused option that are still to come.
     skipping: u32,
 }
@@ -105,7 +109,8 @@ impl Handshake {
             flags_seen: false,
             no_zeroes: false,
             mode: Mode::Simple,
-            allocation_of: None,
+            chosen: None,
+            since: None,
             allocation: false,
             skipping: 0,
         }
@@ -113,7 +118,7 @@ impl Handshake {
 
     /// What was agreed on so far; final once an export was opened for transmission.
     pub const fn agreed(&self) -> Agreed {
-        Agreed { mode: self.mode, allocation: self.allocation }
+        Agreed { mode: self.mode, allocation: self.allocation, since: self.since }
     }
 
     /// Works on the input until it needs something.
@@ -185,7 +190,7 @@ impl Handshake {
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => {
                 if kind == option::SET_META_CONTEXT {
                     // Also one that fails replaces what was chosen before.
-                    self.allocation_of = None;
+                    self.chosen = None;
                 }
                 // A list is harmless; other servers give it too.
                 if self.mode == Mode::Simple && kind == option::SET_META_CONTEXT {
@@ -216,7 +221,7 @@ impl Handshake {
             Tls::Begun => refuse(output, option::STARTTLS, rep::ERR_INVALID, "TLS has begun already"),
             Tls::Forced => {
                 reply(output, option::STARTTLS, rep::ACK, &[]);
-                (self.tls, self.mode, self.allocation_of) = (Tls::Begun, Mode::Simple, None);
+                (self.tls, self.mode, self.chosen) = (Tls::Begun, Mode::Simple, None);
                 return Some(Event::StartTls);
             }
         }
@@ -262,15 +267,14 @@ impl Handshake {
             Ok(export) => export,
             Err(error) => return refuse_open(output, kind, error),
         };
-        if request.finds_allocation {
-            let id = if request.sets { BASE_ALLOCATION_ID } else { 0 };
-            let mut data = BytesMut::with_capacity(4 + BASE_ALLOCATION.len());
-            data.put_u32(id);
-            data.put_slice(BASE_ALLOCATION.as_bytes());
-            reply(output, kind, rep::META_CONTEXT, &data);
+        let allocation = request.finds_allocation.then(|| (BASE_ALLOCATION_ID, BASE_ALLOCATION.to_owned()));
+        let since = request.base.and(request.since.as_ref()).map(|snapshot| (SINCE_ID, format!("{SINCE}{snapshot}")));
+        for (id, name) in allocation.into_iter().chain(since) {
+            let id = if request.sets { id } else { 0 };
+            reply(output, kind, rep::META_CONTEXT, &[&id.to_be_bytes(), name.as_bytes()].concat());
         }
-        if request.sets && request.finds_allocation {
-            self.allocation_of = Some(export.name.clone());
+        if request.sets {
+            self.chosen = Some(MetaRequest { name: export.name.clone(), ..request.clone() });
         }
         reply(output, kind, rep::ACK, &[]);
     }
@@ -302,7 +306,8 @@ impl Handshake {
         outcome: Result<&ExportInfo, &OpenError>,
         output: &mut BytesMut,
     ) -> Result<(), Violation> {
-        self.allocation = outcome.is_ok_and(|export| self.allocation_of.as_deref() == Some(&export.name));
+        let chosen = self.chosen.as_ref().filter(|chosen| outcome.is_ok_and(|export| chosen.name == export.name));
+        (self.allocation, self.since) = chosen.map_or((false, None), |chosen| (chosen.finds_allocation, chosen.base));
         let kind = match request.how {
             How::ExportName => return self.opened_by_name(outcome.ok(), output),
             How::Info => option::INFO,

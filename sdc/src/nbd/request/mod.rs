@@ -174,7 +174,7 @@ const fn allowed_flags(kind: u16, agreed: Agreed) -> Option<u16> {
         command::READ if !matches!(agreed.mode, Mode::Simple) => command_flag::DF,
         command::WRITE if matches!(agreed.mode, Mode::Extended) => command_flag::PAYLOAD_LEN,
         command::WRITE_ZEROES => command_flag::NO_HOLE | command_flag::FAST_ZERO,
-        command::BLOCK_STATUS if agreed.allocation => command_flag::REQ_ONE,
+        command::BLOCK_STATUS if agreed.allocation || agreed.since.is_some() => command_flag::REQ_ONE,
         command::READ | command::WRITE | command::TRIM | command::FLUSH | command::CACHE => 0,
         _unknown => return None,
     };

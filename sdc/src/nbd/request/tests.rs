@@ -5,9 +5,9 @@ use proptest::prelude::*;
 use super::*;
 
 const SIZE: u64 = 1 << 20;
-const SIMPLE: Agreed = Agreed { mode: Mode::Simple, allocation: false };
-const STRUCTURED: Agreed = Agreed { mode: Mode::Structured, allocation: true };
-const EXTENDED: Agreed = Agreed { mode: Mode::Extended, allocation: true };
+const SIMPLE: Agreed = Agreed { mode: Mode::Simple, allocation: false, since: None };
+const STRUCTURED: Agreed = Agreed { mode: Mode::Structured, allocation: true, since: None };
+const EXTENDED: Agreed = Agreed { mode: Mode::Extended, allocation: true, since: None };
 
 fn export(read_only: bool) -> ExportInfo {
     ExportInfo { name: "demo".into(), description: String::new(), size: ByteCount(SIZE), read_only, minimum_block: 1 }

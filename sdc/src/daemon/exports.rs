@@ -10,6 +10,7 @@ use pflex_common::map::{Access, ClusterMap, Limits, VolumeInfo, Watcher};
 use pflex_common::shutdown::Shutdown;
 use pflex_common::volume_key::ClientKey;
 use pflex_proto::ids::{SdcId, VolumeEpoch, VolumeId};
+use pflex_proto::reference;
 use pflex_proto::token::TokenMode;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -200,7 +201,7 @@ impl MappedVolumes {
         else {
             return OpenError::Unknown { name: name.to_owned() };
         };
-        if self.map().volumes.values().any(|volume| volume.name == name) {
+        if self.map().volume_named(name).is_some() {
             let reason = format!("the snapshot is not mapped to this client: `pflex volume map {name} CLIENT`");
             return OpenError::Refused { name: name.to_owned(), reason };
         }
@@ -265,5 +266,16 @@ impl Exports for MappedVolumes {
         let ended = volume.session(&mapped.ended);
         let backend = Arc::new(MeteredBackend::new(volume, ended.clone(), mapped.usage, cipher));
         Ok(Export { info: mapped.info, backend, ended })
+    }
+
+    /// By `id:N`, by the part of its name after the `@` if it is of the same volume, or by its whole name.
+    fn base(&self, export: &ExportInfo, snapshot: &str) -> Option<VolumeId> {
+        let (map, tree) = (self.map(), self.find(&export.name)?.spec.layout.vtree);
+        let volume = export.name.rsplit_once('@').map_or(export.name.as_str(), |(volume, _)| volume);
+        let base = match reference::id_of(snapshot) {
+            Some(id) => map.volumes.get(&VolumeId(id))?.as_ref(),
+            None => map.volume_named(&format!("{volume}@{snapshot}")).or_else(|| map.volume_named(snapshot))?,
+        };
+        (base.layers.frozen && base.vtree == tree).then_some(base.id)
     }
 }
