@@ -40,6 +40,7 @@ mod snapshot;
 mod status;
 mod token;
 mod topology;
+mod transfer;
 mod usage;
 mod user;
 mod view;

@@ -16,6 +16,7 @@ use super::{
     Target, Tool,
     complete::Of,
     names::{Names, one, only},
+    transfer::diff,
     view::ViewArgs,
     volume::space,
 };
@@ -82,6 +83,9 @@ pub(super) enum Verb {
     /// Give a volume the content and size of its snapshot. What it had is kept as a safety snapshot.
     #[command(after_help = "Example:\n  pflex snapshot restore db@monday --yes")]
     Restore(RestoreArgs),
+    /// List the extents in which two snapshots differ.
+    #[command(after_help = "Example:\n  pflex snapshot diff db@monday db@tuesday")]
+    Diff(diff::Args),
     /// Keep a snapshot from being deleted for a time. Nobody can shorten that.
     #[command(after_help = "Example:\n  pflex snapshot protect db@monday --for 30d")]
     Protect {
@@ -138,6 +142,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Delete { snapshots, group, confirm } => delete(&session, snapshots, group, confirm).await,
         Verb::Restore(args) => restore(args, tool, &session).await,
+        Verb::Diff(args) => diff::run(args, tool, &session).await,
         Verb::Protect { snapshot, time } => {
             let what = format!("protect snapshot {snapshot}");
             let request = ProtectSnapshotRequest { request: None, snapshot, for_ms: time.as_millis() as u64 };

@@ -27,6 +27,7 @@ use super::{
     complete::Of,
     names::{all, one, only},
     snapshot,
+    transfer::{export, import},
     view::ViewArgs,
 };
 use crate::{
@@ -207,6 +208,13 @@ pub(super) enum Verb {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+    /// Write a snapshot, or what changed since another one, to a file with checksums.
+    #[command(after_help = "Examples:\n  pflex volume export db@monday monday.pfx\n  \
+                            pflex volume export db@tuesday --since monday | zstd > tuesday.pfx.zst")]
+    Export(export::Args),
+    /// Make a volume of exported files. It appears only if all of them are whole.
+    #[command(after_help = "Example:\n  pflex volume import db-copy monday.pfx tuesday.pfx")]
+    Import(import::Args),
     /// Show where its chunks are.
     #[command(after_help = "Example:\n  pflex volume chunks db --first 0 --count 16")]
     Chunks(chunks::Args),
@@ -334,6 +342,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             }
             Ok(())
         }
+        Verb::Export(args) => export::run(args, &session).await,
+        Verb::Import(args) => {
+            print(tool, &session, &import::run(args, &snapshot::patient(tool, &session)).await?).await
+        }
         Verb::Chunks(args) => chunks::run(args, tool, &session).await,
     }
 }
@@ -369,7 +381,7 @@ async fn resize(
 }
 
 /// A new volume's key, which only clients can unwrap.
-fn new_key(file: &Path) -> Result<Vec<u8>, Failure> {
+pub(super) fn new_key(file: &Path) -> Result<Vec<u8>, Failure> {
     let key = ClientKey::load(file).and_then(|key| key.new_volume_key());
     key.map_err(|error| Failure::new(Exit::Usage, error.to_string()).cause(error))
 }

@@ -1,0 +1,167 @@
+//! Reaching the data of a volume through a storage client.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use pflex_common::tls;
+use pflex_proto::{
+    pb::{Access, MapVolumeRequest, Sdc, SdcRow, UnmapVolumeRequest, Volume, admin_client::AdminClient},
+    reference::by_id,
+};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_rustls::{
+    TlsConnector,
+    rustls::{
+        self, ClientConfig,
+        pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
+    },
+};
+
+use super::{FRESH, interruptible, nbd::Disk};
+use crate::{
+    cli::{complete::Of, names::one},
+    client::{Session, ask, change},
+    error::{Exit, Failure},
+};
+
+/// Between two attempts, while the client has not heard of a change yet.
+const PAUSE: Duration = Duration::from_millis(100);
+/// By default a client serves NBD on its own loopback only.
+const ELSEWHERE: &str = "run this on the host of that client, or choose with --sdc and --nbd";
+
+#[derive(clap::Args, Debug)]
+#[command(next_help_heading = "The storage client that the data goes through")]
+pub(super) struct ClientArgs {
+    /// Its name [default: the one on this host, or the only one].
+    #[arg(long, value_name = "NAME", add = Of::Clients.candidates())]
+    sdc: Option<String>,
+    /// Its NBD port as HOST:PORT, or the path of its unix socket [default: as it has registered].
+    #[arg(long, value_name = "ADDRESS")]
+    nbd: Option<String>,
+    /// Speak TLS with it: a directory with ca-cert.pem and, if it asks for them, client-cert.pem and client-key.pem.
+    #[arg(long, value_name = "DIR")]
+    tls_certificates: Option<PathBuf>,
+}
+
+pub(super) struct Client<'a> {
+    session: &'a Session,
+    sdc: Sdc,
+    address: String,
+    tls: Option<TlsConnector>,
+}
+
+impl<'a> Client<'a> {
+    /// Never guesses among other hosts: whoever has the mapping can read the data.
+    pub(super) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
+        let named = one(FRESH, args.sdc.as_deref().unwrap_or_default());
+        let mut rows = ask!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
+        if rows.len() > 1 {
+            let here = pflex_common::host::name();
+            let is_here =
+                |row: &SdcRow| row.component.iter().flat_map(|it| &it.host).any(|host| host.host_name == here);
+            rows.retain(|row| row.status == "ACTIVE" && is_here(row));
+        }
+        let sdc = rows.into_iter().find_map(|row| row.sdc).ok_or_else(|| {
+            Failure::new(Exit::Usage, "the data goes through a storage client, and none runs on this host")
+                .remedy("name one with --sdc")
+        })?;
+        let address = args.nbd.unwrap_or_else(|| sdc.addresses.clone().unwrap_or_default().nbd);
+        let load = |dir: PathBuf| {
+            connector(&dir)
+                .map_err(|why| Failure::new(Exit::Usage, format!("certificates in {}: {why}", dir.display())))
+        };
+        Ok(Self { session, sdc, address, tls: args.tls_certificates.map(load).transpose()? })
+    }
+
+    /// Runs `work` on a snapshot, which is mapped for that time if it is not anyway.
+    pub(super) async fn reading<T>(
+        &self,
+        snapshot: &Volume,
+        since: Option<&Volume>,
+        work: impl AsyncFnOnce(&mut Disk) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let temporary = snapshot.mappings.iter().all(|mapping| mapping.sdc_id != self.sdc.id);
+        if temporary {
+            self.map(snapshot, Access::ReadOnly).await?;
+        }
+        let outcome = interruptible(async { work(&mut self.open(snapshot, since).await?).await }).await;
+        if temporary && let Err(failure) = unmap(self.session, snapshot, self.sdc.id).await {
+            eprintln!("warning: {failure}");
+        }
+        outcome
+    }
+
+    pub(super) async fn map(&self, volume: &Volume, access: Access) -> Result<Volume, Failure> {
+        let what = format!("map {} to {}", volume.name, self.sdc.name);
+        let request = MapVolumeRequest {
+            volume: by_id(volume.id),
+            sdc: by_id(self.sdc.id),
+            access: access.into(),
+            ..Default::default()
+        };
+        Ok(change!(self.session, &what, AdminClient.map_volume(request))?.volume.unwrap_or_default())
+    }
+
+    /// Waits until the client serves this very volume with its present size.
+    pub(super) async fn open(&self, volume: &Volume, since: Option<&Volume>) -> Result<Disk, Failure> {
+        let (started, limit) = (Instant::now(), self.session.timeout());
+        loop {
+            match tokio::time::timeout(limit, self.connect(volume, since)).await.unwrap_or_else(|late| Err(late.into()))
+            {
+                Ok(disk) => return Ok(disk),
+                Err(error) if error.kind() == io::ErrorKind::NotFound && started.elapsed() < limit => {
+                    tokio::time::sleep(PAUSE).await
+                }
+                Err(error) => {
+                    return Err(self.failure(error).remedy(ELSEWHERE));
+                }
+            }
+        }
+    }
+
+    pub(super) fn failure(&self, error: io::Error) -> Failure {
+        Failure::new(Exit::Failed, format!("sdc {} at {}: {error}", self.sdc.name, self.address)).cause(error)
+    }
+
+    async fn connect(&self, volume: &Volume, since: Option<&Volume>) -> io::Result<Disk> {
+        let since = since.map(|base| by_id(base.id));
+        let disk = if self.address.contains('/') {
+            Disk::open(Box::new(UnixStream::connect(&self.address).await?), None, &volume.name, since.as_deref())
+                .await?
+        } else {
+            let socket = TcpStream::connect(&self.address).await?;
+            socket.set_nodelay(true)?;
+            let host = self.address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
+            let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+            Disk::open(Box::new(socket), self.tls.clone().zip(Some(host)), &volume.name, since.as_deref()).await?
+        };
+        if disk.size == volume.size_bytes && disk.description.starts_with(&format!("pflex volume {} ", volume.id)) {
+            return Ok(disk);
+        }
+        Err(io::Error::new(io::ErrorKind::NotFound, format!("it serves another volume as {}", volume.name)))
+    }
+}
+
+pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Result<(), Failure> {
+    let request = UnmapVolumeRequest { request: None, volume: by_id(volume.id), sdc: by_id(sdc) };
+    change!(session, &format!("unmap {}", volume.name), AdminClient.unmap_volume(request)).map(drop)
+}
+
+/// The files have the names that qemu and libnbd use.
+fn connector(dir: &Path) -> Result<TlsConnector, Box<dyn std::error::Error>> {
+    let versions = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder =
+        versions.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(tls::authority(dir)?);
+    let certificate = dir.join("client-cert.pem");
+    let config = if certificate.exists() {
+        let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?;
+        builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(dir.join("client-key.pem"))?)?
+    } else {
+        builder.with_no_client_auth()
+    };
+    Ok(Arc::new(config).into())
+}

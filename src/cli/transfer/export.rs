@@ -1,0 +1,121 @@
+//! `pflex volume export`: a snapshot, or what changed since another one, as a stream.
+
+use std::{
+    io::{self, IsTerminal as _},
+    ops::Range,
+    path::{Path, PathBuf},
+};
+
+use pflex_proto::pb::Volume;
+use tokio::io::{AsyncWrite, BufWriter};
+
+use super::{
+    Progress,
+    access::{Client, ClientArgs},
+    base_of,
+    nbd::{BATCH, Disk},
+    read_only_snapshot,
+    stream::{self, Header, MAX_RECORD, Origin, Writer},
+};
+use crate::{
+    cli::complete::Of,
+    client::Session,
+    error::{Exit, Failure},
+    units::format_size,
+};
+
+#[derive(clap::Args, Debug)]
+pub(in crate::cli) struct Args {
+    #[arg(add = Of::Snapshots.candidates())]
+    snapshot: String,
+    /// A new file, which appears when it is complete; `-` is the standard output.
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    /// Only what differs from this snapshot.
+    #[arg(long, value_name = "SNAPSHOT", add = Of::Snapshots.candidates())]
+    since: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Failure> {
+    let to_stdout = args.file == Path::new("-");
+    if to_stdout && io::stdout().is_terminal() {
+        return Err(
+            Failure::new(Exit::Usage, "an export is not written to a terminal").remedy("name a file, or use a pipe")
+        );
+    }
+    if !to_stdout && args.file.exists() {
+        return Err(Failure::new(Exit::Conflict, format!("{} exists", args.file.display())).remedy("name a new file"));
+    }
+    let snapshot = read_only_snapshot(session, &args.snapshot).await?;
+    let base = match &args.since {
+        Some(name) => Some(base_of(session, &snapshot, name).await?),
+        None => None,
+    };
+    let (size_bytes, encrypted) = (snapshot.size_bytes, !snapshot.wrapped_key.is_empty());
+    let header = Header { snapshot: origin(&snapshot), since: base.as_ref().map(origin), size_bytes, encrypted };
+    if encrypted {
+        eprintln!("warning: {} is encrypted, and its export is not", snapshot.name);
+    }
+    let client = Client::choose(session, args.client).await?;
+    let export = async |disk: &mut Disk| match to_stdout {
+        true => copy(&client, disk, &header, &mut tokio::io::stdout()).await,
+        false => copy_to_file(&client, disk, &header, &args.file).await,
+    };
+    let bytes = client.reading(&snapshot, base.as_ref(), export).await?;
+    eprintln!("exported {} with {} of data", snapshot.name, format_size(bytes));
+    Ok(())
+}
+
+/// Ids are never used again in a cluster, and the time tells clusters apart.
+pub(super) fn origin(snapshot: &Volume) -> Origin {
+    Origin { name: snapshot.name.clone(), id: format!("{}-{}", snapshot.id, snapshot.created_at_ms) }
+}
+
+/// The file is its owner's alone, and on disk when this returns.
+async fn copy_to_file(client: &Client<'_>, disk: &mut Disk, header: &Header, path: &Path) -> Result<u64, Failure> {
+    let failed = |error| Failure::io(format!("write {}", path.display()), error);
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let (file, partial) =
+        tempfile::Builder::new().prefix("pflex-export.").tempfile_in(dir).map_err(failed)?.into_parts();
+    let mut file = tokio::fs::File::from_std(file);
+    let bytes = copy(client, disk, header, &mut file).await?;
+    file.sync_all().await.map_err(failed)?;
+    partial.persist_noclobber(path).map_err(|error| failed(error.error))?;
+    std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    Ok(bytes)
+}
+
+/// Returns the bytes of data. Zeros are written only into a difference: a new volume has them anyway.
+async fn copy(
+    client: &Client<'_>,
+    disk: &mut Disk,
+    header: &Header,
+    output: &mut (dyn AsyncWrite + Unpin),
+) -> Result<u64, Failure> {
+    let (unwritten, unread) = (|error| Failure::io("write the export", error), |error| client.failure(error));
+    let output = BufWriter::with_capacity(2 * MAX_RECORD as usize, output);
+    let mut writer = Writer::begin(output, header).await.map_err(unwritten)?;
+    let (mut offset, mut bytes, mut progress) = (0, 0, Progress::new(disk.size));
+    while offset < disk.size {
+        let pieces: Vec<_> = disk.extents(&mut offset).await.map_err(unread)?.into_iter().flat_map(pieces).collect();
+        for batch in pieces.chunks(BATCH) {
+            let data = disk.read(batch).await.map_err(unread)?;
+            let records = batch.iter().zip(&data).flat_map(|(piece, data)| stream::records(piece.start, data));
+            for record in records.filter(|record| record.data.is_some() || header.since.is_some()) {
+                writer.record(&record).await.map_err(unwritten)?;
+                bytes += record.data.map_or(0, |data| data.len() as u64);
+                progress.reached(record.offset);
+            }
+        }
+        progress.reached(offset);
+    }
+    writer.finish().await.map_err(unwritten)?;
+    Ok(bytes)
+}
+
+fn pieces(extent: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let end = extent.end;
+    extent.step_by(MAX_RECORD as usize).map(move |start| start..end.min(start + MAX_RECORD))
+}

@@ -1,0 +1,81 @@
+//! Commands that move the data of volumes: `snapshot diff`, `volume export` and `volume import`.
+//!
+//! The command line has no data path of its own. It maps the volume to a storage client for the time being (`access`) and speaks
+//! NBD with that (`nbd`), so tokens, limits and encryption apply as to any application. `stream` is the format of the files.
+
+mod access;
+pub(super) mod diff;
+pub(super) mod export;
+pub(super) mod import;
+mod nbd;
+mod stream;
+
+use std::{
+    io::{self, IsTerminal as _},
+    time::{Duration, Instant},
+};
+
+use pflex_proto::pb::Volume;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::snapshot;
+use crate::{
+    client::{Freshness, Session},
+    error::{Exit, Failure},
+};
+
+const FRESH: Freshness = Freshness::Linearizable;
+
+/// A snapshot that cannot change while it is read.
+async fn read_only_snapshot(session: &Session, name: &str) -> Result<Volume, Failure> {
+    let snapshot = snapshot::find(session, FRESH, name).await?;
+    if snapshot.frozen {
+        return Ok(snapshot);
+    }
+    Err(Failure::new(Exit::Conflict, format!("snapshot {name} is writable"))
+        .remedy("take a snapshot of it and use that"))
+}
+
+/// The snapshot that `newer` is compared with: by its whole name, or by the part after the `@` if it is of the same volume.
+async fn base_of(session: &Session, newer: &Volume, name: &str) -> Result<Volume, Failure> {
+    let volume = newer.name.rsplit_once('@').filter(|_| !name.contains(['@', ':']));
+    let name = volume.map_or_else(|| name.to_owned(), |(volume, _)| format!("{volume}@{name}"));
+    let base = read_only_snapshot(session, &name).await?;
+    if base.vtree_id == newer.vtree_id {
+        return Ok(base);
+    }
+    Err(Failure::new(Exit::Conflict, format!("snapshots {name} and {} share no data", newer.name))
+        .remedy("compare snapshots of one volume, or of a volume and its clones"))
+}
+
+/// Turns SIGINT and SIGTERM into a failure, so that the caller cleans up.
+async fn interruptible<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let mut terminate = signal(SignalKind::terminate()).map_err(|error| Failure::io("listen for signals", error))?;
+    tokio::select! {
+        outcome = work => return outcome,
+        _ = tokio::signal::ctrl_c() => {}
+        _ = terminate.recv() => {}
+    }
+    Err(Failure::new(Exit::Failed, "interrupted"))
+}
+
+/// A percentage on a terminal, once a second. The next line overwrites it.
+struct Progress {
+    size: u64,
+    shown: Instant,
+}
+
+impl Progress {
+    fn new(size: u64) -> Self {
+        Self { size, shown: Instant::now() }
+    }
+
+    fn reached(&mut self, offset: u64) {
+        if self.shown.elapsed() >= Duration::from_secs(1) {
+            self.shown = Instant::now();
+            if io::stderr().is_terminal() {
+                eprint!("{:3} %\r", u128::from(offset) * 100 / u128::from(self.size.max(1)));
+            }
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! The little of an NBD client that export and import need: STARTTLS, one metadata context, and batches of reads or writes.
+//!
+//! A batch is sent whole before its replies are read. That cannot deadlock, because either its requests or its replies are small.
+
+use std::{io, ops::Range, time::Duration};
+
+use pflex_sdc::nbd::wire::{self, chunk, command, command_flag, info, option, rep};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufStream};
+use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
+
+use super::stream::Record;
+
+/// Requests that are under way together.
+pub(super) const BATCH: usize = 32;
+/// What one question about extents covers.
+const STATUS_BYTES: u64 = 1 << 30;
+/// For one batch: longer than a storage client tries an IO.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Unpin> Socket for S {}
+
+pub(super) struct Disk {
+    socket: BufStream<Box<dyn Socket>>,
+    pub(super) size: u64,
+    pub(super) description: String,
+    /// Extents are those that differ from another snapshot, not those that hold data.
+    compares: bool,
+}
+
+impl Disk {
+    /// Fails with `NotFound` if the export is refused, which may be because the server has not heard of the mapping yet.
+    pub(super) async fn open(
+        socket: Box<dyn Socket>,
+        tls: Option<(TlsConnector, ServerName<'static>)>,
+        export: &str,
+        since: Option<&str>,
+    ) -> io::Result<Self> {
+        let mut disk =
+            Self { socket: BufStream::new(socket), size: 0, description: String::new(), compares: since.is_some() };
+        if (disk.socket.read_u64().await?, disk.socket.read_u64().await?) != (wire::INIT_MAGIC, wire::OPTION_MAGIC) {
+            return Err(malformed());
+        }
+        disk.socket.read_u16().await?;
+        disk.socket.write_u32(wire::FLAG_FIXED_NEWSTYLE.into()).await?;
+        if let Some((connector, host)) = tls {
+            disk.option(option::STARTTLS, &[]).await?;
+            disk.socket = BufStream::new(Box::new(connector.connect(host, disk.socket.into_inner()).await?));
+        }
+        disk.option(option::STRUCTURED_REPLY, &[]).await?;
+        let context = since.map_or_else(|| wire::BASE_ALLOCATION.to_owned(), |base| format!("{}{base}", wire::SINCE));
+        let query = [&counted(export)[..], &1_u32.to_be_bytes(), &counted(&context)].concat();
+        if disk.option(option::SET_META_CONTEXT, &query).await?.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::NotFound, format!("it does not offer {context}")));
+        }
+        let wish = [&counted(export)[..], &1_u16.to_be_bytes(), &info::DESCRIPTION.to_be_bytes()].concat();
+        for reply in disk.option(option::GO, &wish).await? {
+            let mut reply = reply.as_slice();
+            match reply.read_u16().await? {
+                info::EXPORT => disk.size = reply.read_u64().await?,
+                info::DESCRIPTION => disk.description = String::from_utf8_lossy(reply).into_owned(),
+                _other => {}
+            }
+        }
+        Ok(disk)
+    }
+
+    /// The ranges from `*offset` on that hold data, or differ; moves `offset` as far as the answer goes.
+    pub(super) async fn extents(&mut self, offset: &mut u64) -> io::Result<Vec<Range<u64>>> {
+        let asked = *offset..self.size.min(*offset + STATUS_BYTES);
+        let reply = self.exchange(&[(command::BLOCK_STATUS, asked, &[])]).await?.remove(0);
+        // After the id of the context.
+        let mut descriptors = reply.get(4..).filter(|rest| !rest.is_empty()).ok_or_else(malformed)?;
+        let mut found = Vec::new();
+        while !descriptors.is_empty() {
+            let (length, flags) = (descriptors.read_u32().await?, descriptors.read_u32().await?);
+            let range = *offset..self.size.min(*offset + u64::from(length));
+            if range.is_empty() {
+                return Err(malformed());
+            }
+            *offset = range.end;
+            let wanted = if self.compares { flags & wire::state::CHANGED != 0 } else { flags & wire::state::ZERO == 0 };
+            found.extend(wanted.then_some(range));
+        }
+        Ok(found)
+    }
+
+    pub(super) async fn read(&mut self, ranges: &[Range<u64>]) -> io::Result<Vec<Vec<u8>>> {
+        let requests: Vec<_> = ranges.iter().map(|range| (command::READ, range.clone(), &[][..])).collect();
+        let replies = self.exchange(&requests).await?;
+        let data = |(reply, range): (Vec<u8>, &Range<u64>)| {
+            let data = reply.strip_prefix(&range.start.to_be_bytes());
+            data.filter(|data| data.len() as u64 == range.end - range.start).map(<[u8]>::to_vec).ok_or_else(malformed)
+        };
+        replies.into_iter().zip(ranges).map(data).collect()
+    }
+
+    pub(super) async fn write(&mut self, records: &[Record]) -> io::Result<()> {
+        let requests = records.iter().map(|Record { offset, length, data }| {
+            let kind = if data.is_some() { command::WRITE } else { command::WRITE_ZEROES };
+            (kind, *offset..offset + length, data.as_deref().unwrap_or_default())
+        });
+        self.exchange(&requests.collect::<Vec<_>>()).await.map(drop)
+    }
+
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        self.exchange(&[(command::FLUSH, 0..0, &[])]).await.map(drop)
+    }
+
+    /// Sends requests, and returns the payloads of their replies in the same order.
+    async fn exchange(&mut self, requests: &[(u16, Range<u64>, &[u8])]) -> io::Result<Vec<Vec<u8>>> {
+        let exchange = async {
+            for (cookie, (kind, range, data)) in (0..).zip(requests) {
+                self.socket.write_u32(wire::REQUEST_MAGIC).await?;
+                self.socket.write_u16(if *kind == command::READ { command_flag::DF } else { 0 }).await?;
+                self.socket.write_u16(*kind).await?;
+                self.socket.write_u64(cookie).await?;
+                self.socket.write_u64(range.start).await?;
+                self.socket.write_u32((range.end - range.start) as u32).await?;
+                self.socket.write_all(data).await?;
+            }
+            self.socket.flush().await?;
+            let mut payloads = vec![None; requests.len()];
+            for _ in requests {
+                let (cookie, payload) = self.reply().await?;
+                *payloads.get_mut(cookie as usize).ok_or_else(malformed)? = Some(payload);
+            }
+            payloads.into_iter().collect::<Option<_>>().ok_or_else(malformed)
+        };
+        tokio::time::timeout(PATIENCE, exchange).await?
+    }
+
+    /// Cookie and payload. With unfragmented reads and one context, a storage client answers each request in one chunk.
+    async fn reply(&mut self) -> io::Result<(u64, Vec<u8>)> {
+        let (magic, flags, kind) =
+            (self.socket.read_u32().await?, self.socket.read_u16().await?, self.socket.read_u16().await?);
+        let cookie = self.socket.read_u64().await?;
+        match (magic, flags, kind) {
+            (wire::SIMPLE_REPLY_MAGIC, 0, 0) => Ok((cookie, Vec::new())),
+            (wire::STRUCTURED_REPLY_MAGIC, _, chunk::ERROR) => {
+                // After the error number and the length of the message.
+                Err(io::Error::other(String::from_utf8_lossy(self.payload().await?.get(6..).unwrap_or_default())))
+            }
+            (
+                wire::STRUCTURED_REPLY_MAGIC,
+                chunk::FLAG_DONE,
+                chunk::NONE | chunk::OFFSET_DATA | chunk::BLOCK_STATUS,
+            ) => Ok((cookie, self.payload().await?)),
+            _ => Err(malformed()),
+        }
+    }
+
+    /// Sends an option, and returns the replies before its acknowledgement.
+    async fn option(&mut self, option: u32, data: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+        self.socket.write_u64(wire::OPTION_MAGIC).await?;
+        self.socket.write_u32(option).await?;
+        self.socket.write_all(&counted(data)).await?;
+        self.socket.flush().await?;
+        let mut replies = Vec::new();
+        while (self.socket.read_u64().await?, self.socket.read_u32().await?) == (wire::OPTION_REPLY_MAGIC, option) {
+            let (kind, payload) = (self.socket.read_u32().await?, self.payload().await?);
+            match kind {
+                rep::ACK => return Ok(replies),
+                rep::INFO | rep::META_CONTEXT if replies.len() < BATCH => replies.push(payload),
+                rep::ERR_TLS_REQD => return Err(io::Error::other("it requires TLS; give --tls-certificates")),
+                rep::ERR_UNKNOWN | rep::ERR_POLICY => {
+                    return Err(io::Error::new(io::ErrorKind::NotFound, String::from_utf8_lossy(&payload)));
+                }
+                _ => return Err(io::Error::other(String::from_utf8_lossy(&payload))),
+            }
+        }
+        Err(malformed())
+    }
+
+    /// A length, and so many bytes.
+    async fn payload(&mut self) -> io::Result<Vec<u8>> {
+        let length = self.socket.read_u32().await?;
+        if length > wire::MAXIMUM_PAYLOAD {
+            return Err(malformed());
+        }
+        let mut payload = vec![0; length as usize];
+        self.socket.read_exact(&mut payload).await.map(|_| payload)
+    }
+}
+
+fn counted(bytes: impl AsRef<[u8]>) -> Vec<u8> {
+    [&(bytes.as_ref().len() as u32).to_be_bytes(), bytes.as_ref()].concat()
+}
+
+fn malformed() -> io::Error {
+    io::Error::other("its answer is not that of a pflex storage client")
+}

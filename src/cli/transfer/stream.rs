@@ -1,0 +1,255 @@
+//! The format of `volume export` and `volume import`. It is written and read front to back, so it can go through a pipe.
+//!
+//! After the magic `PFLEXVOL` and the version (u32) come frames; all numbers are little endian. A frame is its kind (u32), an offset
+//! (u64), a length (u64), a payload, and the CRC32C of those four (u32).
+//!
+//! | kind | offset | payload |
+//! |---|---|---|
+//! | 1 header, the first | 0 | [`Header`] as JSON |
+//! | 2 data | in the volume | the data |
+//! | 3 zeros | in the volume | none; the length is that of the zeros |
+//! | 4 end, the last | 0 | SHA-256 of every byte before this frame |
+//!
+//! Data and zeros come in rising order, without overlaps, at most [`MAX_RECORD`] bytes each. The CRC keeps a damaged frame from
+//! being acted on; the digest finds frames that are missing.
+
+use std::io;
+
+use pflex_proto::geometry::BLOCK_SIZE;
+use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+
+const MAGIC: [u8; 8] = *b"PFLEXVOL";
+const VERSION: u32 = 1;
+const HEADER: u32 = 1;
+const DATA: u32 = 2;
+const ZEROS: u32 = 3;
+const END: u32 = 4;
+/// Bounds the memory of a reader.
+pub(super) const MAX_RECORD: u64 = 1 << 20;
+
+/// What a stream is of.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Header {
+    pub(super) snapshot: Origin,
+    /// The stream has only what differs from this snapshot.
+    pub(super) since: Option<Origin>,
+    pub(super) size_bytes: u64,
+    /// The volume was; the stream is not.
+    pub(super) encrypted: bool,
+}
+
+/// A snapshot in the cluster that exported it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Origin {
+    pub(super) name: String,
+    /// Tells it from any other of the same name.
+    pub(super) id: String,
+}
+
+/// A range of the volume.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Record {
+    pub(super) offset: u64,
+    pub(super) length: u64,
+    /// None: zeros.
+    pub(super) data: Option<Vec<u8>>,
+}
+
+/// Splits what was read into runs of blocks with data and runs of zeros.
+pub(super) fn records(mut offset: u64, data: &[u8]) -> Vec<Record> {
+    static ZERO_BLOCK: [u8; BLOCK_SIZE as usize] = [0; BLOCK_SIZE as usize];
+    let is_zero = |block: &[u8]| *block == ZERO_BLOCK[..block.len()];
+    let blocks: Vec<&[u8]> = data.chunks(ZERO_BLOCK.len()).collect();
+    let record = |run: &[&[u8]]| {
+        let length: u64 = run.iter().map(|block| block.len() as u64).sum();
+        offset += length;
+        Record { offset: offset - length, length, data: (!is_zero(run[0])).then(|| run.concat()) }
+    };
+    blocks.chunk_by(|one, next| is_zero(one) == is_zero(next)).map(record).collect()
+}
+
+pub(super) struct Writer<W> {
+    output: W,
+    digest: Context,
+}
+
+impl<W: AsyncWrite + Unpin> Writer<W> {
+    pub(super) async fn begin(output: W, header: &Header) -> io::Result<Self> {
+        let mut writer = Self { output, digest: Context::new(&SHA256) };
+        writer.put(&MAGIC).await?;
+        writer.put(&VERSION.to_le_bytes()).await?;
+        let json = serde_json::to_vec(header)?;
+        writer.frame(HEADER, 0, json.len() as u64, &json).await?;
+        Ok(writer)
+    }
+
+    pub(super) async fn record(&mut self, record: &Record) -> io::Result<()> {
+        let kind = if record.data.is_some() { DATA } else { ZEROS };
+        self.frame(kind, record.offset, record.length, record.data.as_deref().unwrap_or_default()).await
+    }
+
+    pub(super) async fn finish(mut self) -> io::Result<()> {
+        let digest = self.digest.clone().finish();
+        self.frame(END, 0, digest.as_ref().len() as u64, digest.as_ref()).await?;
+        self.output.flush().await
+    }
+
+    async fn frame(&mut self, kind: u32, offset: u64, length: u64, payload: &[u8]) -> io::Result<()> {
+        let head = frame_head(kind, offset, length);
+        self.put(&head).await?;
+        self.put(payload).await?;
+        self.put(&checksum(&head, payload)).await
+    }
+
+    async fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.digest.update(bytes);
+        self.output.write_all(bytes).await
+    }
+}
+
+pub(super) struct Reader<R> {
+    input: R,
+    digest: Context,
+    /// Bytes read so far.
+    position: u64,
+    /// The part of the volume in which the next record may lie.
+    rest: std::ops::Range<u64>,
+}
+
+impl<R: AsyncRead + Unpin> Reader<R> {
+    pub(super) async fn begin(input: R) -> io::Result<(Self, Header)> {
+        let mut reader = Self { input, digest: Context::new(&SHA256), position: 0, rest: 0..0 };
+        if reader.take().await? != MAGIC {
+            return Err(io::Error::other("it was not written by `pflex volume export`"));
+        }
+        let version = u32::from_le_bytes(reader.take().await?);
+        if version != VERSION {
+            return Err(io::Error::other(format!("it has format {version}, and this build reads format {VERSION}")));
+        }
+        let (HEADER, Record { data: Some(json), .. }) = reader.frame().await? else {
+            return Err(reader.damaged("the header is missing"));
+        };
+        let header: Header = serde_json::from_slice(&json)?;
+        reader.rest = 0..header.size_bytes;
+        Ok((reader, header))
+    }
+
+    /// None once the whole stream has proved to be right.
+    pub(super) async fn next(&mut self) -> io::Result<Option<Record>> {
+        let before = self.digest.clone();
+        let (kind, record) = self.frame().await?;
+        let end = record.offset.saturating_add(record.length);
+        match kind {
+            DATA | ZEROS if record.offset >= self.rest.start && end <= self.rest.end => {
+                self.rest.start = end;
+                Ok(Some(record))
+            }
+            END if record.data.as_deref() != Some(before.finish().as_ref()) => Err(self.damaged("the digest is wrong")),
+            END if self.input.read(&mut [0]).await? != 0 => Err(self.damaged("something follows its end")),
+            END => Ok(None),
+            _ => Err(self.damaged("a record is out of place")),
+        }
+    }
+
+    async fn frame(&mut self) -> io::Result<(u32, Record)> {
+        let kind = u32::from_le_bytes(self.take().await?);
+        let (offset, length) = (u64::from_le_bytes(self.take().await?), u64::from_le_bytes(self.take().await?));
+        if length > MAX_RECORD {
+            return Err(self.damaged("a record is too long"));
+        }
+        let mut payload = vec![0; if kind == ZEROS { 0 } else { length as usize }];
+        self.fill(&mut payload).await?;
+        if self.take().await? != checksum(&frame_head(kind, offset, length), &payload) {
+            return Err(self.damaged("a checksum is wrong"));
+        }
+        Ok((kind, Record { offset, length, data: (kind != ZEROS).then_some(payload) }))
+    }
+
+    async fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.fill(&mut bytes).await.map(|()| bytes)
+    }
+
+    async fn fill(&mut self, bytes: &mut [u8]) -> io::Result<()> {
+        match self.input.read_exact(bytes).await {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(self.damaged("it is cut off")),
+            read => self.position += read? as u64,
+        }
+        self.digest.update(bytes);
+        Ok(())
+    }
+
+    fn damaged(&self, what: &str) -> io::Error {
+        io::Error::other(format!("{what}, near byte {}", self.position))
+    }
+}
+
+fn frame_head(kind: u32, offset: u64, length: u64) -> Vec<u8> {
+    [&kind.to_le_bytes()[..], &offset.to_le_bytes(), &length.to_le_bytes()].concat()
+}
+
+fn checksum(head: &[u8], payload: &[u8]) -> [u8; 4] {
+    crc32c::crc32c_append(crc32c::crc32c(head), payload).to_le_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn written(records: &[Record]) -> Vec<u8> {
+        let snapshot = Origin { name: "v@a".into(), id: "2-3".into() };
+        let header = Header { snapshot, since: None, size_bytes: 8192, encrypted: false };
+        let mut bytes = Vec::new();
+        let mut writer = Writer::begin(&mut bytes, &header).await.unwrap();
+        for record in records {
+            writer.record(record).await.unwrap();
+        }
+        writer.finish().await.unwrap();
+        bytes
+    }
+
+    async fn read(bytes: &[u8]) -> io::Result<Vec<Record>> {
+        let (mut reader, mut records) = (Reader::begin(bytes).await?.0, Vec::new());
+        while let Some(record) = reader.next().await? {
+            records.push(record);
+        }
+        Ok(records)
+    }
+
+    fn sample() -> [Record; 2] {
+        [Record { offset: 0, length: 3, data: Some(vec![1, 2, 3]) }, Record { offset: 4096, length: 4096, data: None }]
+    }
+
+    #[tokio::test]
+    async fn format_1_stays_as_it_is() {
+        let stored = include_bytes!("format-1.sample");
+        assert_eq!(read(stored).await.unwrap(), sample());
+        assert_eq!(written(&sample()).await, stored);
+    }
+
+    #[tokio::test]
+    async fn any_cut_changed_byte_or_missing_frame_is_found() {
+        let good = written(&sample()).await;
+        for at in 0..good.len() {
+            let mut changed = good.clone();
+            changed[at] ^= 1;
+            assert!(read(&good[..at]).await.is_err() && read(&changed).await.is_err(), "byte {at}");
+        }
+        let end = good.len() - (24 + 32);
+        let without_zeros = [&good[..end - 24], &good[end..]].concat();
+        assert!(read(&without_zeros).await.unwrap_err().to_string().contains("digest"));
+        assert!(read(&good.repeat(2)).await.is_err());
+        assert!(read(&written(&[Record { offset: 8192, length: 1, data: None }]).await).await.is_err());
+    }
+
+    #[test]
+    fn blocks_of_zeros_take_no_room() {
+        let mut data = vec![0; 4 * 4096];
+        data[2 * 4096 + 7] = 1;
+        let found: Vec<_> =
+            records(100, &data).iter().map(|one| (one.offset, one.length, one.data.is_some())).collect();
+        assert_eq!(found, [(100, 8192, false), (8292, 4096, true), (12_388, 4096, false)]);
+    }
+}
