@@ -16,6 +16,7 @@ use pflex_jepsen::{
     network::Network,
     partitions::Check,
     run::{Config, Faults, run},
+    snapshots::Method,
 };
 use tempfile::TempDir;
 
@@ -93,13 +94,38 @@ fn judge(seed: u64, sdcs: u32, rounds: Vec<Round>) {
 }
 
 fn judge_faults(seed: u64, sdcs: u32, hosts: bool, faults: Faults) {
-    println!("PFLEX_SEED={seed}");
     let scratch = scratch();
-    let config = Config {
+    judge_run(&Config { hosts, ..config(seed, sdcs, faults, &scratch) }, scratch);
+}
+
+/// Group snapshots are of one point in time and never change, while the leader, servers and a client die.
+#[test]
+fn snapshots_keep_their_promise_under_faults() {
+    let (seed, scratch) = (seed(), scratch());
+    let mut rounds = rounds(seed);
+    rounds.push(Round::one(1_000, Fault::Kill, Target::Sdc(1), 1_000));
+    judge_run(
+        &Config { snapshots: Some(Method::Group), clients: 1, ..config(seed, 2, Faults::These(rounds), &scratch) },
+        scratch,
+    );
+}
+
+#[test]
+fn snapshots_that_are_taken_one_by_one_do_not_pass_for_a_group() {
+    let scratch = scratch();
+    let planted =
+        Config { snapshots: Some(Method::OneByOne), ..config(seed(), 1, Faults::These(Vec::new()), &scratch) };
+    let verdict = run(&planted, &|| false).expect("it runs");
+    assert!(!verdict.is_good() && verdict.to_string().contains("is in, but not write"), "{verdict}");
+}
+
+fn config(seed: u64, sdcs: u32, faults: Faults, scratch: &TempDir) -> Config {
+    println!("PFLEX_SEED={seed}");
+    Config {
         pflex: PathBuf::from(env!("CARGO_BIN_EXE_pflex")),
         dir: scratch.path().to_owned(),
         seed,
-        hosts,
+        hosts: false,
         sdcs,
         clients: 4 + sdcs,
         blocks: 6,
@@ -107,8 +133,12 @@ fn judge_faults(seed: u64, sdcs: u32, hosts: bool, faults: Faults) {
         faults,
         look_at_each_copy: false,
         snapshots: None,
-    };
-    let outcome = run(&config, &|| false);
+    }
+}
+
+fn judge_run(config: &Config, scratch: TempDir) {
+    let seed = config.seed;
+    let outcome = run(config, &|| false);
     let good = outcome.as_ref().is_ok_and(|verdict| verdict.is_good());
     let verdict = match outcome {
         Ok(verdict) => verdict.to_string(),

@@ -139,6 +139,7 @@ fn a_volume_is_made_a_server_is_lost_and_the_page_says_what_goes_on() {
     browser.click("#do-volumes-map summary");
     browser.click("#do-volumes-map button");
     browser.wait_for("Volume db is mapped to sdc1.");
+    snapshots(&browser, &url);
     picture(&browser, "console-volume");
     by_program(&browser);
     let mut disk = disk_of(&cluster, "db");
@@ -358,4 +359,25 @@ fn hook() -> (SocketAddr, JoinHandle<String>) {
         }
     });
     (address, told)
+}
+
+/// A clone of `db` gets a snapshot, is restored from it, and goes again. Ends on the page of `db`, which has a snapshot then.
+fn snapshots(browser: &Browser, url: &str) {
+    let submit = |volume: &str, action: &str, field: &str, text: &str, said: &str| {
+        browser.open(&format!("{url}/volumes/{volume}"));
+        browser.click(&format!("#do-volumes-{action} summary"));
+        browser.fill(&format!("volumes-{action}"), field, text);
+        browser.click(&format!("#do-volumes-{action} button"));
+        browser.wait_for(said);
+    };
+    submit("db", "snapshot", "name", "monday", "Snapshot db@monday was taken.");
+    submit("db", "restore", "again", "db", "it is mapped read-write");
+    submit("db%40monday", "clone", "name", "trial", "Volume trial was made of db@monday.");
+    submit("trial", "snapshot", "name", "a", "Snapshot trial@a was taken.");
+    submit("trial", "restore", "again", "trial", "Volume trial was restored from trial@a.");
+    submit("trial", "delete-snapshot", "again", "trial", "Snapshot trial@before-restore.");
+    submit("trial", "delete-snapshot", "again", "trial", "Snapshot trial@a was deleted.");
+    submit("trial", "delete", "again", "trial", "Volume trial was deleted.");
+    browser.open(&format!("{url}/volumes/db"));
+    browser.wait_for_element("#snapshots td a");
 }

@@ -75,10 +75,10 @@ impl Drop for Sample {
 fn goes_on(commit: &str, port_offset: u16, users: &str) {
     let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
     unpack(&format!("{commit}.tar.gz"), sample.dir.path());
-    let start_and_compare = |written: &[u8]| {
+    let start_and_compare = |export: &str, written: &[u8]| {
         sample.expect(0, "up --no-mgmt --dir DIR");
         let address = SocketAddr::from(([127, 0, 0, 1], 8_005 + port_offset));
-        let mut disk = NbdClient::open(address, "demo", Duration::from_secs(60)).unwrap();
+        let mut disk = NbdClient::open(address, export, Duration::from_secs(60)).unwrap();
         let mut read = vec![0; written.len()];
         disk.read(0, &mut read).unwrap();
         assert!(read == written, "what was written is not there");
@@ -88,14 +88,17 @@ fn goes_on(commit: &str, port_offset: u16, users: &str) {
     let mut written = vec![0; 5 * MIB];
     written[MIB..4 * MIB].fill(0x42);
     written[2 * MIB..2 * MIB + 4096].fill(0x43);
-    let mut disk = start_and_compare(&written);
+    let mut disk = start_and_compare("demo", &written);
     sample.expect(0, "cluster upgrade-check --to 0.1.0 --wait");
 
     sample.expect(0, "snapshot create demo@upgraded");
+    sample.expect(0, "volume map demo@upgraded sdc1");
+    let in_snapshot = written.clone();
     written[MIB..MIB + 4096].fill(0x44);
     disk.write(MIB as u64, &[0x44; 4096], true).unwrap();
     sample.expect(0, "down --dir DIR");
-    start_and_compare(&written);
+    start_and_compare("demo", &written);
+    start_and_compare("demo@upgraded", &in_snapshot);
     assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains("features of format 8"));
     for store in ["mdm1/data/raft.db", "mdm1/data/state-0000000001", "sds1/data/sds_local.db"] {
         // The first release counted directories from 0.

@@ -22,6 +22,7 @@ const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
 const FIXED_NEWSTYLE: u32 = 1;
 const OPT_GO: u32 = 7;
 const REP_ACK: u32 = 1;
+const REP_INFO: u32 = 3;
 /// Replies with this bit set are refusals.
 const REP_ERROR: u32 = 1 << 31;
 /// No reply to `NBD_OPT_GO` is longer.
@@ -61,6 +62,7 @@ pub enum NbdError {
 pub struct NbdClient {
     stream: Stream,
     cookie: u64,
+    size: u64,
 }
 
 impl NbdClient {
@@ -83,15 +85,25 @@ impl NbdClient {
         hello.extend(export.as_bytes());
         hello.extend(0_u16.to_be_bytes()); // no information is asked for
         stream.write_all(&hello)?;
+        let mut size = 0;
         loop {
             match take_option_reply(&mut stream)? {
-                REP_ACK => break,
-                kind if kind & REP_ERROR != 0 => return Err(NbdError::Refused { export: export.to_owned(), kind }),
+                (REP_ACK, _) => break,
+                // `NBD_INFO_EXPORT`: its type 0, the size, and flags.
+                (REP_INFO, info) if info.len() == 12 && info[..2] == [0, 0] => size = long(&info, 2),
+                (kind, _) if kind & REP_ERROR != 0 => {
+                    return Err(NbdError::Refused { export: export.to_owned(), kind });
+                }
                 _ => {} // information about the export, before the ACK
             }
         }
         stream.set_patience(patience)?;
-        Ok(Self { stream, cookie: 0 })
+        Ok(Self { stream, cookie: 0, size })
+    }
+
+    /// Of the export, when it was opened.
+    pub const fn size(&self) -> u64 {
+        self.size
     }
 
     /// Fills `data` from `offset`.
@@ -159,15 +171,16 @@ fn take<const N: usize>(stream: &mut impl io::Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Takes one reply to an option and returns its type.
-fn take_option_reply(stream: &mut Stream) -> Result<u32, NbdError> {
+/// Takes one reply to an option and returns its type and data.
+fn take_option_reply(stream: &mut Stream) -> Result<(u32, Vec<u8>), NbdError> {
     let header: [u8; 20] = take(stream)?;
     let length = word(&header, 16);
     if long(&header, 0) != OPTION_REPLY_MAGIC || length > MOST_REPLY_BYTES {
         return Err(NbdError::Protocol("not a reply to an option"));
     }
-    let skipped = io::copy(&mut stream.take(length.into()), &mut io::sink())?;
-    if skipped < length.into() { Err(NbdError::Protocol("a reply cut short")) } else { Ok(word(&header, 12)) }
+    let mut data = Vec::new();
+    let read = stream.take(length.into()).read_to_end(&mut data)?;
+    if read < length as usize { Err(NbdError::Protocol("a reply cut short")) } else { Ok((word(&header, 12), data)) }
 }
 
 fn word(bytes: &[u8], at: usize) -> u32 {

@@ -12,7 +12,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    thread::{self, JoinHandle},
+    thread::{self, JoinHandle, Scope, ScopedJoinHandle},
     time::{Duration, Instant},
 };
 
@@ -28,6 +28,8 @@ const VOLUMES: [&str; 2] = ["chain-a", "chain-b"];
 const CHAINS: u64 = 3;
 /// Groups that exist at one time.
 const KEPT: usize = 4;
+/// And so many more that are being deleted.
+const RETIRING: usize = 8;
 /// Longer than any round of faults.
 const PATIENCE: Duration = Duration::from_secs(150);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -101,7 +103,7 @@ impl Taker {
             for chain in &self.chains {
                 scope.spawn(|| chain.write_until(&done, &self.servers, self.seed));
             }
-            let outcome = self.take_until_stopped(&mut tally.judged);
+            let outcome = self.take_until_stopped(scope, &mut tally.judged);
             tally.violations.extend(outcome.err());
             done.store(true, Ordering::SeqCst);
         });
@@ -109,8 +111,9 @@ impl Taker {
     }
 
     /// Ends at the first violation, which leaves the snapshot to be looked at.
-    fn take_until_stopped(&self, judged: &mut usize) -> Result<(), String> {
-        let mut kept = Vec::new();
+    fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, judged: &mut usize) -> Result<(), String> {
+        let (mut kept, mut retiring) = (Vec::new(), Vec::new());
+        let joined = |thread: ScopedJoinHandle<'s, Result<(), String>>| thread.join().expect("a panic is a bug here");
         for round in 0_usize.. {
             if let Some(group) = self.take(VOLUMES.map(|volume| format!("{volume}@s{round}")))? {
                 *judged += 1;
@@ -121,10 +124,14 @@ impl Taker {
             }
             if kept.len() > KEPT {
                 let group = kept.remove(round % kept.len());
-                self.is_unchanged(&group)?;
-                self.delete(&group)?;
+                // Unmapping takes a second, in which faults would meet no snapshot that is being taken.
+                retiring.push(scope.spawn(move || self.is_unchanged(&group).and_then(|()| self.delete(&group))));
+            }
+            if retiring.len() > RETIRING {
+                joined(retiring.remove(0))?;
             }
         }
+        retiring.into_iter().try_for_each(joined)?;
         if *judged == 0 {
             return Err("no snapshot could be taken".to_owned());
         }

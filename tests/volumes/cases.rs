@@ -1,0 +1,205 @@
+//! One case for each thing that is done with a volume.
+
+use pflex_jepsen::nbd::NbdClient;
+use pflex_proto::pb::{SnapshotsRequest, snapshots_client::SnapshotsClient};
+
+use crate::{
+    attach,
+    kit::{
+        Cluster,
+        io::{
+            BLOCK, MIB, PATIENCE, block, disk, disk_of, eventually, expect_block, expect_kept, keep, under_io, until,
+        },
+    },
+    refused,
+};
+
+const TAIL: u64 = 6 * MIB + BLOCK;
+
+/// Volume `v` of 8 MiB, mapped, with stamp 1 at its start and stamp 2 at [`TAIL`].
+fn with_volume() -> (Cluster, NbdClient) {
+    let cluster = Cluster::start();
+    cluster.expect(0, "volume create v --size 8MiB");
+    let mut disk = attach(&cluster, "v");
+    disk.write(0, &block(1), false).unwrap();
+    disk.write(TAIL, &block(2), false).unwrap();
+    (cluster, disk)
+}
+
+/// A new connection, once the client has heard that the volume reaches so far.
+fn grown(cluster: &Cluster, offset: u64) -> NbdClient {
+    eventually("the export grows", || {
+        let mut disk = disk_of(cluster, "v");
+        disk.read(offset, &mut block(0)).ok().map(|()| disk)
+    })
+}
+
+#[test]
+fn test_create_volume() {
+    let cluster = Cluster::start();
+    assert_eq!(cluster.json("volume create v --size 8MiB -o json")["size_bytes"], 8 * MIB);
+    refused(&cluster, 4, "volume create v --size 8MiB", "already");
+    refused(&cluster, 2, "volume create v@x --size 8MiB", "a name has");
+    assert_eq!(cluster.expect(0, "volume list -o name"), "demo\nv\n");
+}
+
+#[test]
+fn test_map_volume() {
+    let (cluster, _disk) = with_volume();
+    cluster.expect(0, "volume map v sdc1 --access ro --wait");
+    // Given again it changes no map, and must not wait for the servers to confirm one.
+    cluster.expect(0, "volume map v sdc1 --access ro");
+    let mut disk = disk_of(&cluster, "v");
+    expect_block(&mut disk, TAIL, 2);
+    assert!(disk.write(0, &block(3), false).is_err());
+}
+
+#[test]
+fn test_unmap_volume() {
+    let (cluster, mut disk) = with_volume();
+    cluster.expect(0, "volume unmap v sdc1 --yes --wait");
+    assert!(disk.write(0, &block(3), false).is_err());
+    expect_block(&mut attach(&cluster, "v"), 0, 1);
+}
+
+#[test]
+fn test_delete_volume() {
+    let (cluster, _disk) = with_volume();
+    cluster.expect(0, "snapshot create v@a");
+    refused(&cluster, 4, "volume delete v --yes", "mapped");
+    cluster.expect(0, "volume unmap v sdc1 --yes --wait");
+    cluster.expect(0, "volume delete v --yes");
+    cluster.expect(3, "volume show v");
+    assert_eq!(cluster.expect(0, "snapshot list v -o name"), "v@a\n");
+    refused(&cluster, 4, "volume create v --size 8MiB", "v@a");
+    expect_block(&mut attach(&cluster, "v@a"), TAIL, 2);
+}
+
+#[test]
+fn test_expand_volume() {
+    let (cluster, _disk) = with_volume();
+    cluster.expect(0, "volume resize v --size 16MiB");
+    let mut disk = grown(&cluster, 15 * MIB);
+    disk.write(15 * MIB, &block(3), false).unwrap();
+    for (offset, stamp) in [(TAIL, 2), (8 * MIB, 0), (15 * MIB, 3)] {
+        expect_block(&mut disk, offset, stamp);
+    }
+}
+
+#[test]
+fn test_shrink_volume() {
+    let (cluster, mut disk) = with_volume();
+    cluster.expect(0, &format!("volume resize v --size {} --yes", TAIL + BLOCK));
+    refused(&cluster, 4, &format!("volume resize v --size {TAIL} --yes"), "--discard-data");
+    expect_block(&mut disk, TAIL, 2);
+    cluster.expect(0, &format!("volume resize v --size {TAIL} --yes --discard-data"));
+    // This connection was told the old size.
+    assert!(disk.write(TAIL, &block(3), false).is_err() && disk.read(TAIL, &mut block(0)).is_err());
+    expect_block(&mut disk, 0, 1);
+    cluster.expect(0, "volume resize v --size 8MiB");
+    expect_block(&mut grown(&cluster, TAIL), TAIL, 0);
+}
+
+#[test]
+fn test_write_volume() {
+    let (cluster, mut disk) = with_volume();
+    disk.write(TAIL, &block(3), false).unwrap();
+    disk.write(MIB, &block(4), false).unwrap();
+    expect_block(&mut disk, TAIL, 3);
+    until(&cluster, "volume show v", |row| row["written_bytes"] == 3 * BLOCK && row["snapshot_bytes"] == 0);
+}
+
+#[test]
+fn test_read_volume() {
+    let (_cluster, mut disk) = with_volume();
+    let mut found = vec![9; (TAIL + BLOCK - 3) as usize];
+    disk.read(3, &mut found).unwrap();
+    assert!(found == [block(1), vec![0; (TAIL - BLOCK) as usize], block(2)].concat()[3..]);
+}
+
+#[test]
+fn test_create_snapshot() {
+    let (cluster, mut disk) = with_volume();
+    refused(&cluster, 2, "snapshot create v@a/b", "a name has");
+    refused(&cluster, 3, "snapshot create v@a nothing@a", "nothing");
+    let group = cluster.json("snapshot create v@a demo@a -o json");
+    assert!(group[0]["name"] == "v@a" && group[0]["group"] == group[1]["group"]);
+    refused(&cluster, 4, "snapshot create v@a", "already");
+    assert_eq!(cluster.json("snapshot create v@a demo@a --if-not-exists -o json"), group);
+    disk.write(0, &block(3), false).unwrap();
+    assert!(NbdClient::open(cluster.at(8005), "v@a", PATIENCE).is_err(), "it has mappings of its own");
+    let mut snapshot = attach(&cluster, "v@a");
+    assert!(snapshot.write(0, &block(4), false).is_err());
+    expect_block(&mut snapshot, 0, 1);
+    expect_block(&mut disk, 0, 3);
+    assert_eq!(cluster.expect(0, "volume list -o name"), "demo\nv\n");
+}
+
+#[test]
+fn test_delete_snapshot() {
+    let (cluster, mut disk) = with_volume();
+    for (stamp, snapshot) in [(3, "v@a --protect 1h"), (4, "v@b")] {
+        cluster.expect(0, &format!("snapshot create {snapshot}"));
+        disk.write(0, &block(stamp), false).unwrap();
+    }
+    until(&cluster, "volume show v", |row| row["snapshot_bytes"] == 2 * BLOCK);
+    refused(&cluster, 4, "snapshot delete v@b v@a --yes", "protected");
+    refused(&cluster, 4, "volume delete v@a --yes", "protected");
+    refused(&cluster, 2, "snapshot delete v --yes", "not a snapshot");
+    cluster.expect(0, "snapshot delete v@b --yes");
+    until(&cluster, "volume show v", |row| row["snapshot_bytes"] == BLOCK && row["chunks_to_merge"] == 0);
+    expect_block(&mut attach(&cluster, "v@a"), 0, 1);
+    expect_block(&mut disk, 0, 4);
+}
+
+#[tokio::test]
+async fn pages_of_snapshots_miss_none_when_one_is_deleted_in_between() {
+    let cluster = Cluster::start();
+    for name in ["a", "b", "c", "d"] {
+        cluster.expect(0, &format!("snapshot create demo@{name}"));
+    }
+    let mut client = SnapshotsClient::connect(format!("http://{}", cluster.at(8001))).await.unwrap();
+    let request = |after_id| SnapshotsRequest { limit: 2, after_id, ..Default::default() };
+    let first = client.list(request(0)).await.unwrap().into_inner();
+    cluster.expect(0, "snapshot delete demo@b --yes");
+    let second = client.list(request(first.next_after_id)).await.unwrap().into_inner();
+    let names: Vec<_> = first.snapshots.iter().chain(&second.snapshots).map(|it| it.name.as_str()).collect();
+    assert_eq!((names, second.next_after_id), (vec!["demo@a", "demo@b", "demo@c", "demo@d"], 0));
+    assert!(cluster.expect(0, "event list -o json").contains("snapshot.delete"));
+}
+
+#[test]
+fn a_schedule_takes_its_volumes_as_a_group() {
+    let (cluster, _disk) = with_volume();
+    cluster.expect(0, "schedule create often --every 1d --keep 2");
+    refused(&cluster, 4, "schedule create often --every 1h --keep 2 --if-not-exists", "already");
+    cluster.expect(0, "schedule assign often v demo");
+    cluster.expect(0, "schedule set often --every 1m");
+    until(&cluster, "snapshot list", |rows| rows[1]["scheduled"] == true && rows[0]["group"] == rows[1]["group"]);
+    cluster.expect(0, "schedule delete often --yes");
+    let names = cluster.expect(0, "snapshot list v -o name");
+    expect_block(&mut attach(&cluster, names.lines().next().unwrap()), TAIL, 2);
+}
+
+#[test]
+fn the_copies_of_a_pool_change_under_io() {
+    let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 1");
+    keep(&mut disk(&cluster), 32);
+    cluster.expect(0, "snapshot create demo@a");
+    refused(&cluster, 2, "pool set-copies default 1", "--yes");
+    under_io(&cluster, || {
+        for copies in [1, 2, 3] {
+            // A rebalance may follow a change, and the next one waits for it.
+            until(&cluster, &format!("pool set-copies default {copies} --yes --wait"), |row| row["copies"] == copies);
+            let has_them = |row: &serde_json::Value| row["in_sync"].as_array().unwrap().len() == copies;
+            until(&cluster, "pg list", |rows| rows.as_array().unwrap().iter().all(has_them));
+        }
+    });
+    let mut snapshot = attach(&cluster, "demo@a");
+    // Only a third copy survives this.
+    cluster.kill("sds1");
+    cluster.kill("sds2");
+    expect_kept(&mut disk(&cluster), 32);
+    expect_kept(&mut snapshot, 32);
+    expect_block(&mut snapshot, 7_919 * BLOCK, 0);
+}

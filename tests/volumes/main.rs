@@ -1,0 +1,25 @@
+//! Volumes over their life, with real processes: one case for each operation, backups, and random sequences against a model.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod backups;
+mod cases;
+#[path = "../kit/mod.rs"]
+mod kit;
+mod model;
+mod random;
+
+use kit::{Cluster, io::disk_of, stderr};
+use pflex_jepsen::nbd::NbdClient;
+
+/// Maps a volume or snapshot, and opens it.
+fn attach(cluster: &Cluster, name: &str) -> NbdClient {
+    cluster.expect(0, &format!("volume map {name} sdc1 --wait --timeout 2m"));
+    disk_of(cluster, name)
+}
+
+#[track_caller]
+fn refused(cluster: &Cluster, status: i32, words: &str, why: &str) {
+    let output = cluster.run(words, &[]);
+    assert!(output.status.code() == Some(status) && stderr(&output).contains(why), "pflex {words}: {output:?}");
+}

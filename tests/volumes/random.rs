@@ -1,0 +1,172 @@
+//! Random sequences of everything that is done with volumes agree with the model, while processes are killed in the middle of commands.
+//!
+//! `PFLEX_SEED` repeats a sequence, and `PFLEX_STEPS` makes it longer.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    thread,
+    time::Duration,
+};
+
+use pflex_jepsen::nbd::NbdClient;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde_json::Value;
+
+use crate::{
+    kit::{
+        Cluster,
+        io::{BLOCK, PATIENCE, block, eventually, number, until},
+    },
+    model::{MAX_BLOCKS, Model, POOLS, Step, Volume},
+};
+
+fn variable(name: &str, default: u64) -> u64 {
+    let value = std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    println!("{name}={value}");
+    value
+}
+
+#[test]
+fn random_lives_with_crashes_agree_with_the_model() {
+    let mut random = StdRng::seed_from_u64(variable("PFLEX_SEED", std::process::id().into()));
+    let (cluster, mut model) = start();
+    let mut mapped = BTreeSet::new();
+    for number in 1..=variable("PFLEX_STEPS", 100) {
+        for name in model.0.keys().filter(|name| mapped.insert((*name).clone())) {
+            cluster.expect(0, &format!("volume map {name} sdc1 --timeout 2m"));
+        }
+        if number % 10 == 0 {
+            assert_eq!(differences(&cluster, &model), [""; 0]);
+        }
+        let step = model.choose(&mut random, number);
+        println!("{number}: {step:?}");
+        let status = if model.apply(&step) { 0 } else { 4 };
+        if let Step::Delete(name) = &step {
+            // A server that is slow to confirm does not keep it from being deleted.
+            cluster.run(&format!("volume unmap {name} sdc1 --yes"), &[]);
+        }
+        match step.command().map(|words| words + " --timeout 2m") {
+            Some(words) if random.random_bool(0.15) => {
+                with_crash(&cluster, &mut random, || cluster.expect(status, &words))
+            }
+            Some(words) => drop(cluster.expect(status, &words)),
+            None => write(&cluster, &model, &step),
+        }
+    }
+    for name in model.0.keys().filter(|name| !mapped.contains(*name)) {
+        cluster.expect(0, &format!("volume map {name} sdc1"));
+    }
+    assert_eq!(differences(&cluster, &model), [""; 0]);
+    capacity_adds_up(&cluster, &model);
+
+    // A planted bug: the model has a write that the cluster never got.
+    model.0.values_mut().next().unwrap().stamps.insert(0, u64::MAX);
+    assert_eq!(differences(&cluster, &model).len(), 1);
+
+    for name in model.0.keys() {
+        cluster.expect(0, &format!("volume unmap {name} sdc1 --yes --wait"));
+        cluster.expect(0, &format!("volume delete {name} --yes"));
+    }
+    until(&cluster, "device stats", |devices| used(devices) == 0);
+}
+
+/// Two pools, with a volume in each.
+fn start() -> (Cluster, Model) {
+    let (cluster, mut model) = (Cluster::start_of("--mdm 3 --sds 3 --sdc 1 --devices 2"), Model::default());
+    cluster.expect(0, "settings set readmission.most_ms=1000");
+    cluster.expect(0, "pool create other --domain default --pgs 8");
+    for server in ["sds1", "sds2"] {
+        let device = &cluster.json(&format!("device list --sds {server} -o json"))[1]["id"];
+        cluster.expect(0, &format!("device drain {device} --wait"));
+        cluster.expect(0, &format!("device add {device} --pool other"));
+    }
+    for (name, pool) in ["v", "w"].into_iter().zip(POOLS) {
+        cluster.expect(0, &format!("volume create {name} --size {} --pool {pool}", MAX_BLOCKS * BLOCK));
+        model.0.insert(name.to_owned(), Volume { blocks: MAX_BLOCKS, ..Volume::default() });
+    }
+    (cluster, model)
+}
+
+/// The command must end as it would have without the crash.
+fn with_crash(cluster: &Cluster, random: &mut StdRng, command: impl FnOnce() -> String + Send) {
+    let victims = match random.random_range(0..7) {
+        0 => vec!["sdc1".to_owned()],
+        server @ 1..=3 => vec![format!("sds{server}")],
+        4 => (1..=3).map(|server| format!("sds{server}")).collect(),
+        _ => vec![format!("mdm{}", cluster.json("cluster status -o json")["leader"])],
+    };
+    println!("killing {victims:?}");
+    thread::scope(|scope| {
+        scope.spawn(command);
+        thread::sleep(Duration::from_millis(random.random_range(0..100)));
+        victims.iter().for_each(|victim| cluster.kill(victim));
+        // A dying process may still have its ports.
+        let dir = cluster.dir().display().to_string();
+        eventually("the cluster heals", || {
+            cluster.run("up --no-mgmt --timeout 20s --dir", &[&dir]).status.success().then_some(())
+        });
+    });
+}
+
+/// Waits until the client has heard of the volume and of its size.
+fn open(cluster: &Cluster, name: &str, volume: &Volume) -> NbdClient {
+    eventually(name, || {
+        NbdClient::open(cluster.at(8005), name, PATIENCE).ok().filter(|disk| disk.size() == volume.blocks * BLOCK)
+    })
+}
+
+/// No two blocks are alike, so one in the wrong place is found.
+fn content(at: u64, stamp: u64) -> Vec<u8> {
+    block(if stamp == 0 { 0 } else { stamp << 16 | at })
+}
+
+fn write(cluster: &Cluster, model: &Model, step: &Step) {
+    let &Step::Write { ref volume, first, count, stamp } = step else { return };
+    let mut disk = open(cluster, volume, &model.0[volume]);
+    let data: Vec<_> = (first..first + count).map(|at| content(at, stamp)).collect();
+    match stamp {
+        0 => disk.trim(first * BLOCK, (count * BLOCK) as u32).unwrap(),
+        _ => disk.write(first * BLOCK, &data.concat(), false).unwrap(),
+    }
+}
+
+/// The first wrong block of each volume.
+fn differences(cluster: &Cluster, model: &Model) -> Vec<String> {
+    let names = cluster.expect(0, "volume list -o name") + &cluster.expect(0, "snapshot list -o name");
+    assert_eq!(names.lines().collect::<BTreeSet<_>>(), model.0.keys().map(String::as_str).chain(["demo"]).collect());
+    let wrong = |(name, volume): (&String, &Volume)| {
+        let mut data = vec![0; (volume.blocks * BLOCK) as usize];
+        open(cluster, name, volume).read(0, &mut data).unwrap();
+        let stamp = |at: u64| volume.stamps.get(&at).copied().unwrap_or(0);
+        let (at, found) =
+            (0..).zip(data.chunks(BLOCK as usize)).find(|(at, found)| **found != content(*at, stamp(*at)))?;
+        Some(format!("{name}, block {at}: expected write {}, found {:?}", stamp(at), &found[..8]))
+    };
+    model.0.iter().filter_map(wrong).collect()
+}
+
+/// Volumes have written what the model says, each tree has every block that is seen in it, and pools have what their devices have.
+fn capacity_adds_up(cluster: &Cluster, model: &Model) {
+    let mut trees: BTreeMap<u64, (u64, BTreeSet<_>)> = BTreeMap::new();
+    for (name, volume) in &model.0 {
+        let (show, written) = (format!("volume show {name}"), volume.stamps.len() as u64 * BLOCK);
+        until(cluster, &show, |row| row["written_bytes"] == written && row["chunks_to_merge"] == 0);
+        let row = eventually(name, || {
+            Some(cluster.json(&format!("{show} -o json"))).filter(|row| row["space_counted"] == true)
+        });
+        let (bytes, blocks) = trees.entry(number(&row, "vtree_id")).or_default();
+        *bytes = number(&row, "tree_bytes");
+        blocks.extend(&volume.stamps);
+    }
+    // A layer that several clones stand on may keep blocks that all of them have overwritten.
+    assert!(trees.values().all(|(bytes, blocks)| *bytes >= blocks.len() as u64 * BLOCK), "a tree lacks blocks");
+    let in_trees: u64 = trees.values().map(|(bytes, _)| bytes).sum();
+    until(cluster, "pool list", |pools| {
+        let on_devices = used(&cluster.json("device stats -o json"));
+        (2 * used(pools)).abs_diff(on_devices) < BLOCK && on_devices >= 2 * in_trees
+    });
+}
+
+fn used(rows: &Value) -> u64 {
+    rows.as_array().unwrap().iter().map(|row| number(row, "used_bytes")).sum()
+}
