@@ -16,7 +16,7 @@ export PFLEX ?= $(abspath $(TARGET_DIR)/$(if $(filter dev,$(PROFILE)),debug,$(PR
 ARGS ?=
 PEER ?=
 
-.PHONY: help setup setup-build rocksdb build up down metrics-page check test test-telemetry fix demo acceptance partitions bench bench-rebuild bench-store bench-fair bench-nbd bench-auth bench-telemetry bench-tls bench-mdm bench-console clean deny fuzz errands deb test-deploy
+.PHONY: help setup setup-build rocksdb build up down metrics-page check test test-telemetry fix demo acceptance partitions bench bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-auth bench-telemetry bench-tls bench-mdm bench-console clean deny fuzz errands deb test-deploy
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' Makefile
@@ -113,6 +113,9 @@ bench: setup build ## six block jobs with fio; PEER="fio arguments" runs them be
 
 bench-rebuild: setup build ## redundancy after a server is lost for good, under load, with each rebuild policy
 	@scripts/bench-rebuild.sh $(ARGS)
+
+bench-snapshots: setup build ## what snapshots and clones cost; ARGS="--ceph-pool rbd" measures a running Ceph beside it
+	@scripts/bench-snapshots.sh $(ARGS)
 
 bench-store: setup build ## restart of a server with 100 GiB of chunks, and the memory they take
 	@scripts/bench-store.sh $(ARGS)
