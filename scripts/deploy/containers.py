@@ -98,7 +98,7 @@ def helm(lab):
     for pod in pods.values():
         eventually(pod.ready)
     first.run("\n".join([*others, "pflex volume create db --size 1GiB; pflex volume map db pflex-sdc-0 --wait"]))
-    first.run(f"nbdinfo nbd://{pods['pflex-sdc-0'].alias}:8005/db")
+    first.run(f"nbdinfo --size nbd://{pods['pflex-sdc-0'].alias}:8005/db")
     with Load(pods["pflex-sdc-0"], "db") as load:
         say("helm: a server's pod is rescheduled; the founder loses its volume")
         second, server = pods["pflex-mdm-1"], pods["pflex-sds-1"]

@@ -26,7 +26,7 @@ def say(what):
 def run(script, status=0, within=(), input=""):
     """Runs shell commands, which must end with `status` (None: any), and returns all that they printed."""
     done = subprocess.run([*within, "bash", "-euo", "pipefail", "-c", script], input=input, stdout=subprocess.PIPE,
-                          stderr=subprocess.STDOUT, text=True, timeout=900)
+                          stderr=subprocess.STDOUT, errors="replace", timeout=900)
     assert status in (None, done.returncode), f"exit status {done.returncode}, not {status}, of:\n{script}\n{done.stdout[-4000:]}"
     return done.stdout.strip()
 
