@@ -58,6 +58,9 @@ def compose(lab):
         assert started.pop("populate").wait(300) == 0
         for name in started:
             healthy(name)
+        # Published ports are reached from outside the container.
+        assert "password" in run(f"curl -fsSk --noproxy '*' https://{ours['console'].address}:5000/login")
+        ours["mdm1"].run("nbdinfo --size nbd://sdc1:8005/demo")
         with load:
             ours["mdm2"].wait("pflex status --check | grep '3 of 3 members'")
 

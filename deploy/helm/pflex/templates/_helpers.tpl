@@ -3,7 +3,7 @@
 mdm: { health: api, ports: { api: 8001, raft: 8002 } }
 sds: { health: management, ports: { data: 9700, control: 9100, management: 9200 } }
 sdc: { health: management, ports: { control: 8003, management: 8004, nbd: 8005 } }
-mgmt: { health: http, ports: { http: 5000 } }
+mgmt: { health: https, ports: { https: 5000 } }
 {{- end }}
 
 {{/* Takes (list $ ROLE). */}}

@@ -70,7 +70,7 @@ spec:
             - { name: {{ $name }}, containerPort: {{ $port }} }
             {{- end }}
           readinessProbe:
-            httpGet: { path: /health, port: {{ $about.health }}, scheme: {{ eq $role "mgmt" | ternary "HTTP" "HTTPS" }} }
+            httpGet: { path: /health, port: {{ $about.health }}, scheme: HTTPS }
             periodSeconds: 5
             timeoutSeconds: 3
           # Not /health: it fails without a quorum or with one bad disk, and a restart would make both worse.
