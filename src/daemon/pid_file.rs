@@ -140,10 +140,16 @@ fn is_locked(file: &File) -> io::Result<bool> {
 
 /// A last look before signals are sent: is it this program at all?
 fn is_pflex(pid: i32) -> bool {
-    let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let program = command.split(|byte| *byte == 0).next().unwrap_or_default();
-    let name = Path::new(std::str::from_utf8(program).unwrap_or_default()).file_name().unwrap_or_default();
+    is_pflex_command(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()))
+}
+
+/// A binary that was given another name is known by the arguments of a daemon.
+fn is_pflex_command(command: &str) -> bool {
+    let mut words = command.split('\0');
+    let name = Path::new(words.next().unwrap_or_default()).file_name().unwrap_or_default();
     name.to_string_lossy().starts_with("pflex")
+        || (matches!(words.next(), Some("mdm" | "sds" | "sdc" | "mgmt"))
+            && words.any(|word| word.starts_with("--config")))
 }
 
 #[cfg(test)]
@@ -160,6 +166,13 @@ mod tests {
         assert!(failure.to_string().contains(&format!("as pid {}", std::process::id())), "{failure}");
         drop(first);
         PidFile::take(&path).unwrap();
+    }
+
+    #[test]
+    fn a_daemon_is_known_under_any_name_of_the_binary() {
+        let is = |line: &str| is_pflex_command(&line.replace(' ', "\0"));
+        assert!(is("/usr/bin/pflex sds") && is("/opt/old-pflex sds --config /c/sds1/config.toml --detach"));
+        assert!(!is("flock /c/sds1/pid sleep 9") && !is("man sds") && !is(""));
     }
 
     #[test]
