@@ -281,11 +281,10 @@ impl World {
     pub(super) fn check_stores(&mut self) -> Checked {
         for (id, volume) in self.leader.volumes.clone() {
             let (stored, content) = (self.stored(volume)?, self.clients.content(id));
-            if stored != content && self.clients.is_idle() {
+            if stored != content {
                 return Err(format!("the stores have {stored:?} of volume {id}, not {content:?}"));
             }
-            let relatives =
-                self.leader.volumes.iter().filter(|(_, other)| other.tree == volume.tree && self.bug.is_none());
+            let relatives = self.leader.volumes.iter().filter(|(_, other)| other.tree == volume.tree);
             for ((other, base), cell) in relatives.flat_map(|other| (0..CELLS).map(move |cell| (other, cell))) {
                 let (place, block, nodes) = self.locate(volume, cell);
                 let place = self.nodes.all[nodes[0]].worker.store.place(place);

@@ -16,7 +16,7 @@ use rand::{RngExt, seq::IteratorRandom};
 use tokio::sync::mpsc;
 
 use super::{
-    Bug, Checked, World,
+    Bug, Checked, Focus, STEPS, World,
     clients::{CELLS, SIZE, offset_of},
     nodes::{NODES, Nodes},
 };
@@ -104,6 +104,11 @@ impl Leader {
 
     pub(super) const fn is_idle(&self) -> bool {
         self.cut.is_none() && self.moving.is_none()
+    }
+
+    /// Whether an attempt that can still succeed has told its gates to close.
+    pub(super) fn has_closed(&self) -> bool {
+        self.cut.as_ref().is_some_and(|cut| !cut.void && cut.step != CutStep::Prepare)
     }
 
     fn add(&mut self, volume: Volume) -> VolumeId {
@@ -198,7 +203,7 @@ impl Leader {
     fn message(&self, id: VolumeId, volume: &Volume, bug: Option<Bug>) -> pb::Volume {
         let cut = self.cut.as_ref().filter(|cut| cut.from.contains_key(&id)).map(|cut| pb::OpenCut {
             id: cut.since,
-            attempt: 1,
+            attempt: if cut.void && bug == Some(Bug::HeadFalls) { 2 } else { 1 },
             from_layer_id: cut.from[&id].0,
             void: cut.void && bug != Some(Bug::HeadFalls),
             hold_from_byte: cut.purpose.holds_from().filter(|_| bug != Some(Bug::NoHold)),
@@ -232,7 +237,14 @@ impl World {
             writable.iter().copied().filter(|other| leader.volumes[other].tree == volume.tree).choose(random);
         let has_room = leader.volumes.len() < MAX_VOLUMES;
         self.clients.begin_command();
-        match (volume.of, random.random_range(0..10), relative) {
+        let draw = match (self.focus, volume.of, random.random_range(0..16)) {
+            (Focus::LateOrders | Focus::Failovers, None, 5..) => 0,
+            (Focus::Reshaping, None, 10..) => 5,
+            (Focus::Reshaping, Some(_), 10..) if has_room => 2,
+            (Focus::Moves, None, 7..) => 6,
+            (_, _, draw) => draw % 10,
+        };
+        match (volume.of, draw, relative) {
             (None, 0..5, _) if has_room => leader.begin_attempt(Purpose::Snapshots, writable),
             (None, 5..=8, _) if volume.size < SIZE => _ = leader.volumes.insert(id, Volume { size: SIZE, ..volume }),
             (None, 5, _) => {
@@ -308,6 +320,10 @@ impl World {
             _ => return Ok(()),
         };
         cut.leads.retain(|node| prepared.contains(node));
+        if self.focus == Focus::LateOrders && self.step < STEPS && cut.step == CutStep::Close {
+            self.nodes.all[self.random.random_range(0..NODES)].orders_from =
+                self.step + self.random.random_range(0..250);
+        }
         let order = CutOrder { cut_id: cut.since, attempt: 1, step: cut.step.into(), ..Default::default() };
         cut.leads.iter().for_each(|node| self.nodes.all[*node].orders.push(order.clone()));
         Ok(())
@@ -393,7 +409,7 @@ impl World {
     }
 
     pub(super) fn double_groups(&mut self) {
-        if self.leader.groups.len() == 4 && self.step > super::STEPS / 2 {
+        if self.leader.groups.len() == 4 && self.step > STEPS / 2 {
             self.leader.groups.iter_mut().for_each(|(epoch, _)| *epoch += 1);
             self.leader.groups.extend_from_within(..);
             self.primaries_changed();

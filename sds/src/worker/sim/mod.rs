@@ -28,7 +28,7 @@ use crate::{
     replication::{Message, Time},
 };
 
-const STEPS: u64 = 5_000;
+const STEPS: u64 = 4_000;
 /// Steps without faults after which everything must have come to an end.
 const CALM_STEPS: u64 = 20_000;
 
@@ -62,7 +62,7 @@ enum Bug {
     ExpiredGateCounts,
     /// L4: an attempt outlives a change of a primary.
     NeverVoid,
-    /// L5: the map does not tell that an attempt is void, so a new primary writes the old layer.
+    /// L5: after a change of a primary, devices write the old layer again.
     HeadFalls,
     /// L6: writes that wait in a core keep their layer.
     NoCallBack,
@@ -76,12 +76,29 @@ enum Bug {
     OperationsStay,
 }
 
+/// What a seed has more of than others: even draws would seldom reach the schedules that break a rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Focus {
+    Nothing,
+    LateOrders,
+    Failovers,
+    Reshaping,
+    Moves,
+}
+
+impl Focus {
+    const fn of(seed: u64) -> Self {
+        [Self::Nothing, Self::LateOrders, Self::Failovers, Self::Reshaping, Self::Moves][(seed % 5) as usize]
+    }
+}
+
 /// What a client, or a look at the stores, has found wrong.
 type Checked = Result<(), String>;
 
 struct World {
     random: ChaCha8Rng,
     bug: Option<Bug>,
+    focus: Focus,
     step: u64,
     nodes: Nodes,
     leader: Leader,
@@ -97,6 +114,10 @@ impl World {
             self.disturb();
             self.advance().await?;
         }
+        if self.bug.is_some() {
+            // It has to show while the clients are at work.
+            return Ok(());
+        }
         self.slow = None;
         self.calm_down(|world| world.leader.is_idle()).await?;
         self.grow_all();
@@ -109,18 +130,21 @@ impl World {
 
     fn disturb(&mut self) {
         match self.random.random_range(0..2_000) {
-            0..900 => self.begin_io(),
-            900..980 => self.begin_command(),
+            0..800 => self.begin_io(),
+            800..980 => self.begin_command(),
             980..1_010 => self.slow = Some(self.random.random_range(0..2 * NODES)).filter(|node| *node < NODES),
-            1_010..1_020 => {
-                let group = self.random.random_range(0..self.leader.groups.len());
-                self.move_lead(group);
-            }
+            1_010..1_014 => self.move_some_lead(),
+            1_100..1_170 if self.focus == Focus::Failovers && self.leader.has_closed() => self.move_some_lead(),
             1_020..1_030 => self.nodes.pass(Duration::from_millis(41)),
             1_030 if !self.leader.writeback => self.cut_power(),
             1_031 => self.double_groups(),
             _ => {}
         }
+    }
+
+    fn move_some_lead(&mut self) {
+        let group = self.random.random_range(0..self.leader.groups.len());
+        self.move_lead(group);
     }
 
     /// One node does some of what it can, and the leader and the clients act on that.
@@ -144,9 +168,7 @@ impl World {
             self.nodes.pass(Duration::from_micros(500));
             self.advance().await?;
         }
-        // No finding of a checker: a planted bug must be found by what it does to data.
-        assert!(self.bug.is_some(), "it does not come to rest: {:?} {:?}", self.leader, self.clients);
-        Ok(())
+        Err(format!("it does not come to rest: {:?} {:?}", self.leader, self.clients))
     }
 }
 
@@ -157,7 +179,16 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let (nodes, leader) = (Nodes::new(bug), Leader::new(seed % 3 == 2));
         let random = ChaCha8Rng::seed_from_u64(seed);
-        let mut world = World { random, bug, step: 0, nodes, leader, clients: Clients::default(), slow: None };
+        let mut world = World {
+            random,
+            bug,
+            focus: Focus::of(seed),
+            step: 0,
+            nodes,
+            leader,
+            clients: Clients::default(),
+            slow: None,
+        };
         let lived = world.live().await.map_err(|why| format!("LAYERS_SEED={seed}, step {}: {why}", world.step));
         lived.map(|()| world.leader.finished)
     })
@@ -171,7 +202,7 @@ fn volumes_agree_with_their_model_whatever_they_live_through() {
         return;
     }
     let finished: Vec<_> =
-        (0..number("LAYERS_SEEDS").unwrap_or(12)).flat_map(|seed| run(seed, None).unwrap()).collect();
+        (0..number("LAYERS_SEEDS").unwrap_or(15)).flat_map(|seed| run(seed, None).unwrap()).collect();
     for what in ["snapshot", "clone", "delete", "restore", "shrink", "refused shrink", "move"] {
         let count = finished.iter().filter(|one| **one == what).count();
         println!("{what}: {count}");
@@ -181,23 +212,22 @@ fn volumes_agree_with_their_model_whatever_they_live_through() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use Bug::{
-        ExpiredGateCounts, HeadFalls, NeverVoid, NoCallBack, NoGate, NoHold, NoPrepare, NoSettle, OperationsStay,
-        RoundEndsEarly,
+    let bugs = [
+        (Bug::NoGate, Focus::LateOrders),
+        (Bug::NoPrepare, Focus::LateOrders),
+        (Bug::ExpiredGateCounts, Focus::LateOrders),
+        (Bug::NeverVoid, Focus::Failovers),
+        (Bug::HeadFalls, Focus::Failovers),
+        (Bug::NoCallBack, Focus::Nothing),
+        (Bug::NoSettle, Focus::Nothing),
+        (Bug::NoHold, Focus::Reshaping),
+        (Bug::RoundEndsEarly, Focus::Moves),
+        (Bug::OperationsStay, Focus::Moves),
+    ];
+    let is_missed = |(bug, focus): &(Bug, Focus)| {
+        let found = (0..100).filter(|seed| Focus::of(*seed) == *focus).find_map(|seed| run(seed, Some(*bug)).err());
+        println!("{bug:?}: {found:?}");
+        found.is_none()
     };
-    for bug in [
-        NoGate,
-        NoPrepare,
-        ExpiredGateCounts,
-        NeverVoid,
-        HeadFalls,
-        NoCallBack,
-        NoSettle,
-        NoHold,
-        RoundEndsEarly,
-        OperationsStay,
-    ] {
-        let found = (0..60).find_map(|seed| run(seed, Some(bug)).err());
-        println!("{bug:?}: {}", found.unwrap_or_else(|| panic!("{bug:?} is not found")));
-    }
+    assert_eq!(bugs.into_iter().filter(is_missed).collect::<Vec<_>>(), []);
 }

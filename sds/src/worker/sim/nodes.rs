@@ -40,6 +40,8 @@ pub(super) struct Node {
     /// On their way here: from other copies in order, from the leader and of moves in any order.
     messages: VecDeque<Message<Payload>>,
     pub(super) orders: Vec<CutOrder>,
+    /// Orders arrive no sooner than at this step.
+    pub(super) orders_from: u64,
     /// Each has its sender as its connection.
     frames: Vec<SentFrame>,
 }
@@ -61,7 +63,7 @@ impl Node {
         worker.connections.tap = Some(Vec::new());
         worker.links.targets = (0..NODES).map(|to| (DeviceId(to as u32 + 1), ConnectionId(to as u64))).collect();
         let (messages, orders, frames) = Default::default();
-        Self { worker, device, meta, fetched, remembered, reports, messages, orders, frames }
+        Self { worker, device, meta, fetched, remembered, reports, messages, orders, orders_from: 0, frames }
     }
 
     fn take_completions(&mut self) {
@@ -116,13 +118,15 @@ impl Nodes {
 impl World {
     /// Each thing that waits for a node happens now, or later.
     pub(super) async fn run_node(&mut self, index: usize) {
-        if self.random.random_ratio(1, 5) {
+        if self.random.random_ratio(1, 8) {
             self.nodes.tick(index);
         }
         let peers: Vec<Member> =
             (0..NODES).filter(|other| *other != index).map(|other| self.nodes.member(other)).collect();
         let (node, random) = (&mut self.nodes.all[index], &mut self.random);
-        for pg in self.leader.map.pgs.keys().filter(|pg| !node.worker.slots.contains_key(pg)).collect::<Vec<_>>() {
+        let lacks_groups = node.worker.slots.len() < self.leader.groups.len();
+        let groups = lacks_groups.then(|| self.leader.map.pgs.keys()).into_iter().flatten();
+        for pg in groups.filter(|pg| !node.worker.slots.contains_key(pg)).collect::<Vec<_>>() {
             node.worker.slot(*pg);
             node.worker.events.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
         }
@@ -136,7 +140,9 @@ impl World {
         {
             node.worker.on_remembered(remembered);
         }
-        for order in node.orders.extract_if(.., |_| random.random()).collect::<Vec<_>>() {
+        for order in
+            node.orders.extract_if(.., |_| self.step >= node.orders_from && random.random()).collect::<Vec<_>>()
+        {
             node.worker.on_cut_order(&order, self.leader.inbox.0.clone());
             if self.bug == Some(Bug::NoGate) {
                 let open = CutOrder { step: CutStep::Open.into(), ..order.clone() };
