@@ -35,7 +35,9 @@ wheel.extractall(sys.argv[1], [name for name in wheel.namelist() if "/dellemc/po
 
 # check WHAT COMMAND...: shows the output only if it fails.
 check() {
-  "${@:2}" >"$cluster_dir/client.log" 2>&1 </dev/null || { tail -n 30 "$cluster_dir/client.log" >&2; die "FAIL $1"; }
+  # Clients start Python for each task and read all trusted certificates for each request; both are kept cheap.
+  PYTHONDONTWRITEBYTECODE='' SSL_CERT_FILE=$certificate "${@:2}" >"$cluster_dir/client.log" 2>&1 </dev/null ||
+    { tail -n 30 "$cluster_dir/client.log" >&2; die "FAIL $1"; }
   echo "PASS $1"
 }
 
@@ -57,7 +59,8 @@ playbook() {
   # The modules write a log into the directory of the playbook.
   cp "$3" "$cluster_dir/playbook.yml"
   (cd "$cluster_dir" && LC_ALL=C.UTF-8 ANSIBLE_HOME=$cluster_dir/ansible ANSIBLE_COLLECTIONS_PATH=$cache/$1 ANSIBLE_PIPELINING=1 \
-    PYTHONPATH=$cache/$ansible_core:$cache/$2 python3 -m ansible playbook -e "gw_port=$port run=${1#*==}" playbook.yml) &
+    PYTHONPATH=$cache/$ansible_core:$cache/$2 python3 -m ansible playbook playbook.yml \
+    -e "gw_port=$port run=${1#*==}") &
   local running=$!
   while [ -n "${4:-}" ] && kill -0 "$running" 2>/dev/null; do
     if "$pflex" volume show av1 >/dev/null 2>&1; then kill -KILL "$4"; break; fi
@@ -74,6 +77,13 @@ ansible_with() {
   killing_the_leader "the playbook, $1" playbook "$@" "$stories/play.yml"
   PYTHONPATH=$cache/$ansible_core python3 "$stories/twice.py" "$stories/play.yml" "$stories/more.yml" >"$cluster_dir/twice.yml"
   check "each task a second time without a change, $1" playbook "$@" "$cluster_dir/twice.yml"
+}
+
+restart_console() {
+  process_stop mgmt1
+  sed -i -e "1i powerflex_version = \"$1\"" -e '/^powerflex_version/d' "$cluster_dir/mgmt1/config.toml"
+  process_start mgmt1
+  wait_for 30 "the console" bash -c ": </dev/tcp/127.0.0.1/$port"
 }
 
 # The cluster gets the user and the names that the stories expect.
@@ -112,7 +122,10 @@ for part; do
         package "$library"
         check "the story, $library" story "$library"
         killing_the_leader "the story, $library" story "$library"
-      done ;;
+      done
+      restart_console 4.5
+      check "the story at version 4.5, which has other logins" story $new_library
+      restart_console 3.6 ;;
     ansible)
       ansible_with ansible==12.0.0 $old_library
       ansible_with ansible==13.0.0 $new_library ;;

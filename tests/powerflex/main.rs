@@ -104,6 +104,11 @@ fn capacity_is_exact(api: &Gateway) {
     (0..5).for_each(|chunk| disk.write(chunk * MIB, &vec![7; MIB as usize], true).unwrap());
     eventually("5 MiB are in use", || (figure("netCapacityInUseInKb") == 5 * 1_024).then_some(()));
     assert_eq!(figure("netUnusedCapacityInKb"), capacity - 5 * 1_024);
+    eventually("writes are counted", || {
+        disk.write(0, &block(1), false).unwrap();
+        let statistics = api.get(&format!("instances/StoragePool::{pool}/relationships/Statistics"));
+        (number(&statistics["userDataWriteBwc"], "totalWeightInKb") > 0).then_some(())
+    });
 
     // What is said to be left can be had, and not one block more.
     let left = figure("volumeAllocationLimitInKb") / 4 * 4;
@@ -222,6 +227,12 @@ fn snapshots_are_volumes_with_the_data_of_their_moment() {
     let group = json!({ "snapGroupId": group["snapshotGroupId"] });
     assert_eq!(ok(api.post("instances/System/action/removeConsistencyGroupSnapshots", group))["numberOfVolumes"], 2);
 
+    let parent = snapshot(demo, "parent", "");
+    let orphan = snapshot(&parent, "orphan", "");
+    ok(api.act("Volume", &parent, "removeVolume", json!({})));
+    assert!(api.object("Volume", &orphan)["ancestorVolumeId"].is_null());
+    ok(api.act("Volume", &orphan, "removeVolume", json!({})));
+
     api.cluster.expect(0, "snapshot create demo@native");
     let native = text(&api.get("types/Volume/instances/getByName::demo@native"));
     ok(api.act("Volume", &frozen, "setVolumeSize", json!({ "sizeInGB": 8 })));
@@ -240,6 +251,10 @@ fn an_unmapping_is_not_done_while_a_server_is_cut_off() {
     let api = Gateway::start("--mdm 3 --sds 2 --sdc 1");
     let (demo, sdc) = (&api.ids("Volume")[0], json!({ "sdcId": api.ids("Sdc")[0] }));
     let unmap = || api.act("Volume", demo, "removeMappedSdc", sdc.clone());
+    let members = || ok(api.post("instances/System/queryMdmCluster", json!({})));
+    let next = members()["slaves"][0]["id"].take();
+    ok(api.post("instances/System/action/changeMdmOwnership", json!({ "id": next })));
+    assert_eq!(members()["master"]["id"], next);
     api.cluster.signal("sds2", Signal::STOP);
     refused(unmap(), 1, "repeat the call");
     assert_eq!(api.cluster.json("volume show demo -o json")["mapped_to"], json!([]));

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import yaml
 
-AGAIN = {"register": "second", "failed_when": "second.failed or second.changed"}
+AGAIN = {"register": "second", "failed_when": "second.failed or second.changed is truthy"}
 
 plays = [play for path in sys.argv[1:] for play in yaml.safe_load(Path(path).read_text())]
 for play in plays:

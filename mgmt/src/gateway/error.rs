@@ -79,7 +79,7 @@ impl Error {
         if self.reason == Some(reason) { self.with_code(code) } else { self }
     }
 
-    /// For the removal of a volume that somebody else may have removed already.
+    /// For a volume that somebody else may have removed already.
     pub(super) fn unless_volume_is_gone(self) -> Result<()> {
         if self.code == Code::NoSuchVolume { Ok(()) } else { Err(self) }
     }

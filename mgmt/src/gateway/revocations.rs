@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{AwaitRevocationRequest, Mapping, MappingReply, properties_client::PropertiesClient};
 use tokio::{
     sync::watch,
@@ -25,6 +26,8 @@ use crate::cluster::{Caller, ask};
 
 /// Each has a task that asks the leader about once a second.
 const MOST_PENDING: usize = 4_096;
+/// No token outlives its revocation by more.
+const LONGEST: Duration = Duration::from_secs(70);
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// By volume and client: the old mapping, and a channel that closes at the end.
@@ -77,8 +80,13 @@ impl Revocations {
 
 impl Pending {
     /// Keeps the entry until every server has confirmed the change, or the last old token has expired.
-    pub(super) fn follow(self, console: Caller, reply: &MappingReply) {
-        let left = Duration::from_millis(reply.pending_until_log_ms.saturating_sub(reply.log_time_ms));
+    pub(super) fn follow(self, console: Caller, outcome: std::result::Result<&MappingReply, &MdmError>) {
+        let left = match outcome {
+            Ok(reply) => Duration::from_millis(reply.pending_until_log_ms.saturating_sub(reply.log_time_ms)),
+            // It may have been carried out, and then a repeated call would find no mapping and not wait.
+            Err(MdmError::Unknown { .. }) => LONGEST,
+            Err(MdmError::Refused(_) | MdmError::NoLeader { .. }) => Duration::ZERO,
+        };
         if !left.is_zero() {
             tokio::spawn(timeout(left, self.until_confirmed(console)));
         }

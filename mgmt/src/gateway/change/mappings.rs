@@ -39,8 +39,9 @@ impl Call {
         }
         let pending = self.app.gateway.revocations.begin(id, old)?;
         let request = pb::MapVolumeIfRequest { exists: Some(true), ..request };
-        let reply = change!(self.caller, PropertiesClient.map_volume_if(request)).map_err(|error| self.coded(error))?;
-        pending.follow(Caller::console(self.app.mdm.clone()), &reply);
+        let outcome = change!(self.caller, PropertiesClient.map_volume_if(request));
+        pending.follow(Caller::console(self.app.mdm.clone()), outcome.as_ref());
+        outcome.map_err(|error| self.coded(error))?;
         self.app.gateway.revocations.wait(id).await
     }
 
@@ -76,8 +77,9 @@ impl Call {
             let pending = revocations.begin(id, mapping)?;
             let sdc = Kind::Sdc.id(mapping.sdc_id).reference();
             let request = pb::UnmapVolumeRequest { request: None, volume: id.reference(), sdc };
-            let reply = change!(self.caller, AdminClient.unmap_volume(request)).map_err(|error| self.coded(error))?;
-            pending.follow(Caller::console(self.app.mdm.clone()), &reply);
+            let outcome = change!(self.caller, AdminClient.unmap_volume(request));
+            pending.follow(Caller::console(self.app.mdm.clone()), outcome.as_ref());
+            outcome.map_err(|error| self.coded(error))?;
         }
         revocations.wait(id).await
     }

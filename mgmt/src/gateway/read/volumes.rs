@@ -1,6 +1,6 @@
 //! Volumes, snapshots, their trees, and snapshot policies (pflex's schedules) as PowerFlex objects.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use pflex_proto::pb::{self, Access};
 use serde_json::{Value, json};
@@ -24,6 +24,8 @@ struct Context {
     /// By the number of a volume.
     policies: HashMap<u64, Id>,
     clients: HashMap<u32, pb::Sdc>,
+    /// Volumes known to exist. Ansible fails on a snapshot that names an ancestor which was removed.
+    existing: BTreeSet<Id>,
 }
 
 impl Call {
@@ -42,7 +44,14 @@ impl Call {
                 row.mappings.push(old);
             }
         }
-        let mut context = Context { properties, ..Context::default() };
+        let mut existing: BTreeSet<Id> = rows.iter().map(|row| Kind::Volume.id(row.id)).collect();
+        if let Some(ancestor) = only.and(rows.first()).and_then(|row| properties.ancestor(row)) {
+            match self.volume(ancestor).await {
+                Ok(_) => existing.extend([ancestor]),
+                Err(error) => error.unless_volume_is_gone()?,
+            }
+        }
+        let mut context = Context { properties, existing, ..Context::default() };
         for schedule in schedules {
             let id = Kind::SnapshotPolicy.id(schedule.id);
             context.policies.extend(schedule.volumes.into_keys().map(|volume| (volume, id)));
@@ -104,7 +113,7 @@ impl Context {
             "storagePoolId": Kind::StoragePool.id(volume.pool_id),
             "vtreeId": Kind::VTree.id(volume.vtree_id),
             "volumeType": if ancestor.is_some() { "Snapshot" } else { "ThinProvisioned" },
-            "ancestorVolumeId": ancestor,
+            "ancestorVolumeId": ancestor.filter(|id| self.existing.contains(id)),
             "consistencyGroupId": ancestor.and(Kind::SnapshotGroup.id_unless_zero(volume.taken_by)),
             "mappedSdcInfo": Some(mappings).filter(|mappings| !mappings.is_empty()),
             "accessModeLimit": access_mode(self.properties.is_read_only(volume) || (volume.frozen && !on_demand)),
