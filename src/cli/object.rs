@@ -93,5 +93,7 @@ async fn page<K: Kind>(session: &Session, name: &str, freshness: Freshness) -> R
     let what = format!("show {} {name}", K::NOUN);
     let records = K::records(session, &what, one(freshness, name)).await?;
     let record = only(records, K::COMMAND, name)?;
-    Ok(Document::One(K::more(session, name, freshness, record).await?))
+    // It may have been asked for by id.
+    let name = record.name.clone();
+    Ok(Document::One(K::more(session, &name, freshness, record).await?))
 }

@@ -113,7 +113,7 @@ pub(super) struct Field {
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     /// What `-o name` prints: what other commands take to mean this object.
-    pub(super) name: String,
+    pub(crate) name: String,
     pub(super) fields: Vec<Field>,
 }
 

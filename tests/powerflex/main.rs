@@ -144,6 +144,7 @@ fn mappings_keep_their_conditions(api: &Gateway) {
     assert_eq!(json!([info["accessMode"], info["limitIops"], info["limitBwInMbps"]]), json!(["ReadOnly", 20, 2]));
 
     // The command line has the same guards.
+    assert_eq!(api.cluster.json("sdc show id:1 -o json")["name"], "sdc1");
     let (by_id, loser) = (format!("id:{}", native["id"]), ["other", "sdc1"][winner]);
     assert_eq!(api.cluster.json(&format!("volume access-limit {by_id} ro -o json"))["access_limit"], "ro");
     assert_eq!(api.object("Volume", &id)["accessModeLimit"], "ReadOnly");
