@@ -185,3 +185,71 @@ fn held_from(volume: &VolumeInfo) -> Option<u64> {
 const fn attempt_of(cut: &pb::OpenCut) -> Attempt {
     Attempt { cut: cut.id, number: cut.attempt }
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use pflex_proto::{
+        ids::{ChunkId, ChunkIndex, Epoch, PgId, PoolId, Revision, SessionId, VtreeId},
+        tree::Tree,
+    };
+
+    use super::*;
+
+    const ATTEMPT: Attempt = Attempt { cut: 7, number: 1 };
+
+    /// A block of volume 1 in this chunk.
+    pub(in crate::worker) fn io(index: u64) -> IoHeader {
+        let chunk = ChunkId { vtree: VtreeId(1), layer: LayerId(0), index: ChunkIndex(index) };
+        let (session, volume, pg) = (SessionId(1), VolumeId(1), PgId::default());
+        IoHeader { session, session_sequence: 1, volume, pg, epoch: Epoch(1), chunk, offset: 0, length: 4096 }
+    }
+
+    /// With this as volume 1, in a tree of the layers 0 and 1.
+    fn heads(volume: pb::Volume) -> Heads {
+        let mut tree = Tree::new();
+        tree.grow(LayerId(0)).unwrap();
+        let trees = vec![tree.to_message(VtreeId(1), PoolId(1), Revision(1))];
+        let volumes = vec![pb::Volume { id: 1, vtree_id: 1, ..volume }];
+        let full = pb::ClusterMap { cluster_id: vec![1; 16], revision: 1, volumes, trees, ..Default::default() };
+        let mut heads = Heads::default();
+        heads.follow(Arc::new(ClusterMap::from_full(full).unwrap()));
+        heads
+    }
+
+    fn cutting(hold_from_byte: Option<u64>) -> Heads {
+        let cut = pb::OpenCut { id: ATTEMPT.cut, attempt: ATTEMPT.number, hold_from_byte, ..Default::default() };
+        heads(pb::Volume { head_layer_id: Some(1), cut: Some(cut), ..Default::default() })
+    }
+
+    /// The layers of a read and of a write; none: it waits.
+    fn layers(heads: &mut Heads, index: u64) -> [Option<u32>; 2] {
+        [false, true].map(|writes| heads.pass(&io(index), writes).map(|head| head.layer.0))
+    }
+
+    #[test]
+    fn a_gate_that_opened_by_itself_stays_open_and_says_so() {
+        let mut heads = cutting(None);
+        heads.close(Attempt { number: 2, ..ATTEMPT }, Time(0));
+        assert_eq!(layers(&mut heads, 0), [Some(0), Some(0)], "the map of that attempt is not in force");
+        heads.close(ATTEMPT, Time(0));
+        assert_eq!(layers(&mut heads, 0), [Some(1), None]);
+        let later = heads.expires_at().unwrap();
+        heads.expire(later);
+        heads.close(ATTEMPT, later);
+        assert_eq!((layers(&mut heads, 0), heads.open(ATTEMPT)), ([Some(1), Some(1)], false));
+    }
+
+    #[test]
+    fn a_shrink_holds_the_tail_alone_and_without_a_timer() {
+        let mut heads = cutting(Some(4096));
+        heads.close(ATTEMPT, Time(0));
+        assert_eq!((layers(&mut heads, 0), heads.expires_at()), ([Some(1), Some(1)], None));
+        assert!(heads.open(ATTEMPT));
+        assert_eq!(layers(&mut heads, 1), [None, None]);
+    }
+
+    #[test]
+    fn a_snapshot_is_not_written_before_the_map_that_thaws_it_is_in_force() {
+        assert_eq!(layers(&mut heads(pb::Volume { frozen: true, ..Default::default() }), 0), [Some(0), None]);
+    }
+}

@@ -169,3 +169,29 @@ impl Round {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::{
+        ids::{PoolId, Revision, VtreeId},
+        pb,
+    };
+
+    use super::*;
+    use crate::worker::heads::tests::io;
+
+    #[test]
+    fn a_late_round_lets_clients_write_half_of_what_it_copies_unless_it_is_stuck() {
+        let tree = TreeInfo::try_from(Tree::new().to_message(VtreeId(1), PoolId(1), Revision(1))).unwrap();
+        let moving = Move::from(&pb::TreeMove { volume_ids: vec![1], round: FIRST_SLOWED_ROUND, ..Default::default() });
+        let (mut round, place) = (Round::after(None, &tree, &moving, 1), io(0).chunk);
+        let mut writes_after = |outcome| {
+            round.add(PgId::default(), place, Step::Layer(LayerId(0)));
+            round.jobs.get_mut(&place).unwrap().awaited.insert(RequestId(1));
+            round.answered(place, RequestId(1), outcome, Time(0));
+            (0..100).filter(|_| round.admits_write(&io(0))).count()
+        };
+        assert_eq!(writes_after(Ok(20 * BLOCK_SIZE)), 10);
+        assert_eq!(writes_after(Err("no answer".to_owned())), 100);
+    }
+}

@@ -23,7 +23,7 @@ use super::round::{NO_SPACE, Round, Step};
 use crate::{
     payload::Payload,
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
-    worker::{clients::is_zeros, worker::Worker},
+    worker::{clients::is_zeros, connection::MAX_UNSENT_BYTES, worker::Worker},
 };
 
 /// Places of a move that are under way at once.
@@ -205,6 +205,10 @@ impl Worker {
         let (checksums, payload) = data.map_or((Vec::new(), Bytes::new()), |data| (data.checksums.to_vec(), data.data));
         let copy = CopyRequest { pg, epoch, chunk, offset: extent.offset, length: extent.length, checksums, executed };
         self.connections.push(link, FrameKind::Copy, request.0, &copy, payload);
+        // Pieces without an answer are sent again, and would pile up behind a device that reads nothing.
+        if self.connections.get(link).is_some_and(|link| link.outgoing.unsent_bytes() > MAX_UNSENT_BYTES) {
+            self.close(link);
+        }
     }
 
     /// The answer of a primary of the new tree.

@@ -146,7 +146,7 @@ impl World {
             node.worker.on_cut_order(&order, self.leader.inbox.0.clone());
             if self.bug == Some(Bug::NoGate) {
                 let open = CutOrder { step: CutStep::Open.into(), ..order.clone() };
-                node.worker.on_cut_order(&open, mpsc::channel(1).0);
+                node.worker.on_cut_order(&open, self.leader.inbox.0.clone());
             }
             node.orders.extend(Some(order).filter(|_| random.random_ratio(1, 4)));
         }
