@@ -1,7 +1,7 @@
 //! Conversations about moving and flattening volumes.
 
 use pflex_proto::{
-    ids::{LayerId, LogTime},
+    ids::{LayerId, LogTime, Revision},
     pb::MoveProgress,
     tree::Move,
 };
@@ -21,7 +21,7 @@ use crate::{
         Body, ErrorCode,
         proto::{self, MoveStep},
     },
-    upkeep::cuts::Rounds,
+    upkeep::cuts::{Cuts, Rounds},
 };
 
 pub(super) fn begin_move(volume: &str, pool: &str) -> Body {
@@ -168,4 +168,23 @@ fn a_client_that_cannot_follow_keeps_its_volume_from_moving() {
     refused(&mut world, begin_move("v", "q"), ErrorCode::Precondition, "cannot follow a move");
     world.ok(Body::NoteLayerSupport(proto::NoteLayerSupport { process_ids: vec![vec![9; 16]] }));
     world.ok(begin_move("v", "q"));
+}
+
+#[test]
+fn a_server_that_does_not_answer_the_last_cut_holds_io_for_seconds_and_only_once() {
+    let (mut world, mut rounds, mut cuts) = (world(), Rounds::default(), Cuts::default());
+    world.ok(begin_move("v", "q"));
+    end_cut(&mut world);
+    let to_tree_id = moving(&world).unwrap().to_tree.get();
+    let copied = MoveProgress { to_tree_id, round: 1, pg_count: 8, done_pgs: (0..8).collect(), ..Default::default() };
+    let mut look = |world: &World, after_ms| {
+        let now = LogTime(world.now + after_ms);
+        [cuts.look(&world.state, Revision(0), now).commands, rounds.look(&world.state, &[&copied], now)].concat()
+    };
+    assert_eq!(look(&world, 0), [advance(&world, MoveStep::LastRound)]);
+    world.ok(advance(&world, MoveStep::LastRound));
+    assert_eq!(look(&world, 0), []);
+    let given_up = look(&world, 5_000).pop().unwrap();
+    world.ok(given_up);
+    assert_eq!(look(&world, 5_000), [advance(&world, MoveStep::NextRound)]);
 }

@@ -20,7 +20,7 @@ use crate::{
     command::{Body, proto},
     state::{
         State,
-        model::{Cut, CutId},
+        model::{Cut, CutId, Purpose},
     },
 };
 
@@ -157,6 +157,11 @@ impl Driven {
 
     fn command(&self, cut: &Cut, now: LogTime) -> Option<Body> {
         let (cut_id, attempt) = (cut.id.0, cut.attempt);
+        if cut.purpose == (Purpose::Move { last: true })
+            && now.get().saturating_sub(cut.begun.get()) > rounds::LONGEST_HOLD_MS
+        {
+            return Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: "it holds IO for too long".to_owned() }));
+        }
         match self {
             Self::Runs(cutting, ..) => {
                 (cutting.verdict() == Some(Verdict::Good)).then_some(Body::EndCut(proto::EndCut { cut_id, attempt }))

@@ -21,8 +21,9 @@ use crate::{
 
 /// Round n counts as short if it takes n times this: large volumes and slow disks never reach the first limit.
 const SHORT_MS: u64 = 100;
-/// Applications go on after a last round of this length, before their clients would send their requests again.
-const LONGEST_HOLD_MS: u64 = 4_000;
+/// Applications go on when the last round, or its cut, has taken so long: before
+/// their clients would send their requests again.
+pub(super) const LONGEST_HOLD_MS: u64 = 4_000;
 /// Rounds halve, so a petabyte takes fewer. Each keeps a layer until the move is over.
 const MAX_ROUNDS: u32 = 64;
 
@@ -34,10 +35,14 @@ impl Rounds {
     /// The commands that follow from what devices have reported. Each names its round, so it may be said again.
     pub fn look(&mut self, state: &State, reports: &[&MoveProgress], now: LogTime) -> Vec<Body> {
         let (before, mut commands) = (std::mem::take(&mut self.0), Vec::new());
-        for (tree, moving) in state.all_moves().filter(|(_, moving)| state.cut_of_move(moving).is_none()) {
+        for (tree, moving) in state.all_moves() {
             let (to_tree_id, round) = (moving.to_tree.get(), moving.round);
             let since = before.get(&moving.to_tree).filter(|(at, _)| *at == round).map_or(now, |(_, since)| *since);
             self.0.insert(moving.to_tree, (round, since));
+            // The time of a cut that is given up counts for the round before, so the next cut holds no IO.
+            if state.cut_of_move(moving).is_some() {
+                continue;
+            }
 
             let pg_count = state.pool(tree.pool).map_or(1, |pool| pool.pg_count);
             let reports =
