@@ -45,6 +45,7 @@ def setting_up(host, load):
     host.run("pflex setup init --address fd00::1")
     host.run("pflex setup sdc --join nonsense", 2)
     host.run("pflex setup sds --join nonsense --device /dev/absent", 3)
+    assert "does not see /tmp" in host.run("pflex setup sds --join nonsense --device /tmp/device", 2)
     for role, more in (("sds", "--device /dev/sdb"), ("sdc", "--address fd00::1"), ("mgmt", "")):
         host.run(f"pflex cluster join-token create --role {role} -o name >token; pflex setup {role} --join file:token {more}")
     before = host.run(PIDS)

@@ -31,6 +31,8 @@ use account::Account;
 const CONTEXT: &str = "system";
 /// For a daemon to become healthy: a server formats its disks, and an MDM fetches the state.
 const PATIENCE: Duration = Duration::from_secs(120);
+/// Hidden from the unit by its hardening, or emptied when it or the host stops.
+const NO_PLACE_FOR_DEVICES: [&str; 6] = ["/home", "/root", "/tmp", "/var/tmp", "/run", "/dev/shm"];
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -125,6 +127,10 @@ fn address_flag(host: &str) -> Result<String, Failure> {
 fn device_flag(path: PathBuf) -> Result<String, Failure> {
     let failed = |error| Failure::io(format!("--device {}", path.display()), error);
     let absolute = std::path::absolute(&path).map_err(failed)?;
+    if let Some(dir) = NO_PLACE_FOR_DEVICES.into_iter().find(|dir| absolute.starts_with(dir)) {
+        let why = format!("--device {}: the service does not see {dir}, or loses what is there", path.display());
+        return Err(Failure::new(Exit::Usage, why).remedy("use a disk, or a directory such as /var/lib/pflex/sds"));
+    }
     let needed = absolute.parent().filter(|_| !absolute.starts_with("/dev")).unwrap_or(&absolute);
     fs::metadata(needed).map_err(failed)?;
     Ok(format!("--device={}", absolute.display()))

@@ -19,6 +19,7 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
     if !is_certificate(&authorities).map_err(|error| Failure::io("check the certificate", error))? {
         return Err(Failure::new(Exit::Usage, format!("{} has no certificate; nothing was changed", file.display())));
     }
+    let mut changed = false;
     for role in [Role::Sds, Role::Sdc, Role::Mgmt].into_iter().filter(|role| role.system_config().exists()) {
         let (settings, unit) = (Settings::read(role.word(), &role.system_config())?, role.unit());
         let Some(dir) = settings.tls_dir() else { continue };
@@ -30,6 +31,10 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
         systemctl(&["try-restart", &unit])
             .map_err(|why| Failure::new(Exit::Failed, format!("restart {unit}: {why}")))?;
         eprintln!("{unit} trusts the authority now");
+        changed = true;
+    }
+    if !changed {
+        eprintln!("this host has no server, client or console with certificates; nothing was changed");
     }
     Ok(())
 }

@@ -61,6 +61,8 @@ struct Finding {
 
 pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
     let (session, fresh, started) = (tool.session()?, Freshness::Linearizable, Instant::now());
+    // A cluster with one MDM has no leader while that one restarts.
+    let session = if args.wait { session.within(tool.options.timeout.unwrap_or(LONG)) } else { session };
     let to = args.to.unwrap_or_else(this_release);
     loop {
         let status = fetch(&session, fresh).await?;
