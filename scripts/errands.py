@@ -254,10 +254,17 @@ def restart_client():
     CLIENTS[0].start()
 
 
+def is_balanced():
+    """A rebalance begins only some seconds after a disk came, so an empty list of jobs does not say that it is over."""
+    status = ask("status")
+    uses_all_disks = (status["writable_bytes"] or 0) >= 0.9 * status["capacity_bytes"]
+    return uses_all_disks and not ask("rebuild", "list", "--unfinished")
+
+
 def fill_and_empty():
     """may: pool|capacity|full|room|written"""
     # A server that was just added has room as copies move there.
-    wait(300, "copies have moved", lambda: not ask("rebuild", "list", "--unfinished"))
+    wait(300, "copies have moved", is_balanced)
     room = ask("status")["writable_bytes"]
     size = room * 96 // 100 >> 20
     pflex("volume", "create", "bulk", "--size", f"{size}MiB")
