@@ -1,9 +1,10 @@
 """Real calls a second. A round creates a volume, reads it, grows it, lists volumes and pools, and removes it.
 
-First as PyPowerFlex and Ansible do it: five requests for each call, two of them logins, each on a new TLS connection. Then as
-goscaleio does it: one login and one connection. PyPowerFlex itself would take more processor time than the cluster.
+Three ways: with one login, as goscaleio does it; with the five requests that PyPowerFlex makes for each call, two of them logins;
+and with a new TLS connection for each of those, as PyPowerFlex also has. In the last, Python's side of the handshakes takes more
+processor time than the console's, so on one machine that figure is a lower bound.
 
-usage: load.py PORT CERTIFICATE [SECONDS]    fails below 200 calls a second
+usage: load.py PORT CERTIFICATE [SECONDS]    says of each way whether it reaches 200 calls a second
 """
 import base64
 import json
@@ -16,12 +17,18 @@ import sys
 import time
 
 CLIENTS, TARGET = 8, 200
+WAYS = {
+    "one login": (False, False),
+    "two logins a call": (True, False),
+    "two logins and five connections a call": (True, True),
+}
 port, seconds = int(sys.argv[1]), float(sys.argv[3]) if len(sys.argv) > 3 else 10
 tls = ssl.create_default_context(cafile=sys.argv[2])
 
 
 class Client:
-    def __init__(self, logs_in_each_time):
+    def __init__(self, logs_in_each_time, reconnects):
+        self.reconnects = reconnects
         self.logs_in_each_time, self.connection, self.calls = logs_in_each_time, None, 0
         self.token = self.request("login", "secret")
 
@@ -40,7 +47,7 @@ class Client:
                 head += line
             answer = stream.read(int(re.search(rb"content-length: (\d+)", head)[1]))
         assert head.startswith(b"HTTP/1.1 200"), (path, answer)
-        if self.logs_in_each_time:
+        if self.reconnects:
             self.connection.close()
             self.connection = None
         return json.loads(answer)
@@ -56,8 +63,8 @@ class Client:
         return answer
 
 
-def run(logs_in_each_time):
-    client = Client(logs_in_each_time)
+def run(way):
+    client = Client(*way)
     start, cpu = time.monotonic(), time.process_time()
     while time.monotonic() - start < seconds:
         pool = client.call("types/StoragePool/instances")[0]["id"]
@@ -71,10 +78,11 @@ def run(logs_in_each_time):
 
 
 if __name__ == "__main__":
-    rates = []
-    for what, each_time in ("two logins and five connections a call", True), ("one login, one connection", False):
+    missed = False
+    for what, way in WAYS.items():
         with multiprocessing.Pool(CLIENTS) as clients:
-            rate, calls, cpu = map(sum, zip(*clients.map(run, [each_time] * CLIENTS, 1)))
-        print(f"{what}: {rate:.0f} calls a second ({calls} calls; this script took {1000 * cpu / calls:.1f} ms of CPU for each)")
-        rates.append(rate)
-    sys.exit(None if min(rates) >= TARGET else f"FAIL: fewer than {TARGET} calls a second")
+            rate, calls, cpu = map(sum, zip(*clients.map(run, [way] * CLIENTS, 1)))
+        missed |= rate < TARGET
+        cost = f"{calls} calls; this script took {1000 * cpu / calls:.1f} ms of CPU for each"
+        print(f"{'PASS' if rate >= TARGET else 'FAIL'} {what}: {rate:.0f} calls a second ({cost})")
+    sys.exit(missed)
