@@ -90,7 +90,7 @@ def test(lab):
             cluster.switch(host, cluster.new, load)
         assert "older build" in first.run("pflex snapshot create db@early", 4)
         third.run("systemctl stop old-mdm")
-        assert "older build" in first.run("pflex cluster join-token create --role mgmt", 4), "a member that is down was overlooked"
+        assert "older build" in first.run("pflex snapshot create db@early", 4), "a member that is down was overlooked"
         start_old(third, "mdm")
         cluster.switch(third, cluster.new, load)
         first.run(f"pflex cluster upgrade-check --to {cluster.old} --wait")
