@@ -26,7 +26,7 @@ use tonic::{Request, Status};
 
 use super::{Api, cluster};
 use crate::{
-    command::{Body, FIRST_VERSION, LAYERS_VERSION, SNAPSHOTS_VERSION, proto, releases::command_version_of},
+    command::{Body, FIRST_VERSION, LAYERS_VERSION, proto, releases::command_version_of},
     raft::{MdmNode, group::GroupStatus},
     state::State,
 };
@@ -226,8 +226,9 @@ impl Api {
     /// Refuses a command that a member of an older build would stop at. One that does not answer is judged by the release that
     /// it last registered with.
     pub(super) async fn everyone_applies(&self, version: u32) -> Result<(), Status> {
-        // The first snapshot or schedule was of this version. Asking again would make every snapshot wait for a member that hangs.
-        if version <= SNAPSHOTS_VERSION && self.look(State::has_layers) {
+        // The log has such a command already. Asking again would cost each change a connection to every member, and a wait for
+        // one that hangs.
+        if version <= self.look(|state| state.position().command_version_used) {
             return Ok(());
         }
         let registered = |id: MdmId| {
