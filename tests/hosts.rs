@@ -192,6 +192,8 @@ until_so active
 # A console reads the cluster by its own certificate, follows the authority, and is a stranger once its token is deleted.
 console_reads() { curl -s http://127.0.0.1:5000/health | tee health.log | grep -q 'an MDM leader answers'; }
 until_so console_reads
+curl -si --insecure --data-urlencode "password=$password" -d user=admin https://127.0.0.1:5000/login >said
+grep -qi '^set-cookie: .*; Secure' said || { echo "no secure cookie over HTTPS: $(head -n 20 said)"; exit 1; }
 kill $console; wait $console || true
 "$pflex" mgmt --config mgmt1/mgmt.toml 2>>mgmt1.log &
 trusts_both() { [ "$(grep -c 'BEGIN CERTIFICATE' mgmt1/tls/ca-cert.pem)" = 2 ]; }

@@ -287,6 +287,11 @@ impl Guarded {
         &self.peer
     }
 
+    /// Whether it speaks TLS.
+    pub const fn is_encrypted(&self) -> bool {
+        matches!(self.stream, Stream::Tls(_))
+    }
+
     /// Makes the TLS handshake if the client begins one, and leaves any other connection as it is.
     async fn secured_if_asked(self, config: Arc<ServerConfig>) -> Option<Self> {
         let mut first = [0];

@@ -42,11 +42,14 @@ pub(super) async fn harden(mut response: Response) -> Response {
 
 /// Who connected: a browser, or the proxy in front.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Neighbour(IpAddr);
+pub(crate) struct Neighbour {
+    address: IpAddr,
+    is_encrypted: bool,
+}
 
 impl Connected<IncomingStream<'_, Connections>> for Neighbour {
     fn connect_info(stream: IncomingStream<'_, Connections>) -> Self {
-        Self(stream.remote_addr().ip().to_canonical())
+        Self { address: stream.remote_addr().ip().to_canonical(), is_encrypted: stream.io().is_encrypted() }
     }
 }
 
@@ -61,13 +64,13 @@ pub(crate) struct Browser {
 
 impl Browser {
     /// Anybody can write the header. Only the configured proxy is believed, and only the entry that it added itself: the last.
-    fn of(Neighbour(neighbour): Neighbour, proxy: Option<IpAddr>, headers: &HeaderMap) -> Self {
-        if proxy != Some(neighbour) {
-            return Self { address: neighbour, is_secure: false };
+    fn of(neighbour: Neighbour, proxy: Option<IpAddr>, headers: &HeaderMap) -> Self {
+        if proxy != Some(neighbour.address) {
+            return Self { address: neighbour.address, is_secure: neighbour.is_encrypted };
         }
         let last = headers.get_all(FORWARDED_FOR).iter().next_back().and_then(|value| value.to_str().ok());
         let last = last.and_then(|list| list.rsplit(',').next()).and_then(|entry| address(entry.trim()));
-        Self { address: last.unwrap_or(neighbour), is_secure: true }
+        Self { address: last.unwrap_or(neighbour.address), is_secure: true }
     }
 }
 
@@ -135,7 +138,7 @@ mod tests {
         let proxy = Some(ip("10.0.0.9"));
         let seen = |from: &str, proxy, said: &[&'static str]| {
             let headers = said.iter().map(|line| (FORWARDED_FOR.parse().unwrap(), HeaderValue::from_static(line)));
-            let browser = Browser::of(Neighbour(ip(from)), proxy, &headers.collect());
+            let browser = Browser::of(Neighbour { address: ip(from), is_encrypted: false }, proxy, &headers.collect());
             (browser.address.to_string(), browser.is_secure)
         };
         let is = |address: &str, is_secure| (address.to_owned(), is_secure);
