@@ -266,11 +266,12 @@ printf '%s\ndata_dir = "%s/mgmt1"\nkey_file = "%s/key"\n' "$mdms" "$dir" "$dir" 
 start mgmt mgmt1
 until_so well
 
-# Written and read again all the time; whatever fails says so.
+# Written and read again all the time; whatever fails says so. The lines are padded, or the pipe would hold thousands of commands that
+# the end of the story has to wait for.
 while [ ! -e enough ]; do
 	for at in 1 9 17 25 33 41 49; do
 		pattern=$((RANDOM % 80 + 1))
-		printf 'write -P %s %sM 256k\nread -P %s %sM 256k\n' $pattern $at $pattern $at
+		printf '%-900s\n' "write -P $pattern ${at}M 256k" "read -P $pattern ${at}M 256k"
 	done
 done | qemu-io -f raw nbd://127.0.0.1:8005/db >io 2>&1 &
 io=$!

@@ -43,6 +43,8 @@ impl Browser {
             "--headless=new",
             "--no-sandbox",
             "--disable-gpu",
+            "--disable-background-networking",
+            "--disable-component-update",
             "--hide-scrollbars",
             "--window-size=1280,900",
             &directory,
