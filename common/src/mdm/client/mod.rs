@@ -400,10 +400,7 @@ impl MdmClient {
             let (endpoint, connection) = self.leader_guess_within(Some(within));
             let answer = match tokio::time::timeout(within, call(connection)).await {
                 Ok(answer) => answer,
-                Err(_) => {
-                    silent = (silent + 1).min(MOST_DOUBLINGS);
-                    Err(Status::deadline_exceeded(format!("{endpoint} did not answer")))
-                }
+                Err(_) => Err(Status::deadline_exceeded(format!("{endpoint} did not answer"))),
             };
             let error = match answer {
                 Ok(()) => {
@@ -412,6 +409,10 @@ impl MdmClient {
                 }
                 Err(error) => error,
             };
+            // The connection and the member know the time, too, and say "cancelled" if their timer is the first.
+            if matches!(error.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
+                silent = (silent + 1).min(MOST_DOUBLINGS);
+            }
             let verdict = judge(&error, FIRST_PAUSE);
             // Once an earlier attempt may have been executed, "session expired" no longer means "not executed".
             let expired_after_ambiguous = ambiguous && status::reason(&error) == Some(Reason::SessionExpired);
