@@ -208,6 +208,7 @@ impl Users for Api {
                     self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, "wrong old password"))
                 );
             }
+            self.guesses().right(&user.name, address);
         }
         let password_hash = match password {
             Some(password) => {
