@@ -149,13 +149,14 @@ noted "speaks TLS"
 fetch() { curl -sf --cacert mdm1/tls/ca-cert.pem "$@" https://10.99.0.1:8001/metrics >/dev/null; }
 fetch --http1.1
 ! fetch --http1.1 --tls-max 1.2 || { echo "TLS 1.2 was accepted"; exit 1; }
-noted "handshake failed: peer is incompatible"
+# Only a leader makes events of its refusals; every member logs them.
+until_so grep -q "was refused: its TLS handshake failed: peer is incompatible" mdm1.log
 for http in --http1.1 --http2; do
 	! fetch $http -H "Oversized: $(printf 'x%.0s' $(seq 40000))" || { echo "oversized headers were accepted"; exit 1; }
 done
 # A handshake that stops half-way is closed by the MDM.
 (exec 3<>/dev/tcp/10.99.0.1/8001; printf '\x16\x03\x01' >&3; cat <&3 >/dev/null)
-noted "stopped half-way"
+until_so grep -q "was refused: .* stopped half-way" mdm1.log
 # A client's certificate makes nobody a server.
 sed "s|$dir/sds1|$dir/thief|; s|^tls_certificates.*|tls_certificates = \"$dir/sdc1/tls\"|; s|10.99.0.1:9|10.99.0.3:9|" sds1/sds.toml >thief.toml
 "$pflex" sds --config thief.toml 2>thief.log &
