@@ -35,6 +35,22 @@ build: rocksdb ## compile the pflex binary
 	@echo "build: compiling pflex ($(PROFILE))"
 	@cargo build --locked --profile $(PROFILE) --package pflex --bin pflex
 
+.PHONY: library fio-engine test-fio ublk
+# With pflex, so that both use one build of their dependencies.
+library: build ## compile the client library libpflex.so
+	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-client
+	@ln -sf libpflex.so $(dir $(PFLEX))libpflex.so.1
+
+fio-engine: library ## compile fio-pflex.so, an engine for the installed fio
+	@scripts/setup.sh fio
+	@scripts/fio-engine.sh
+
+test-fio: fio-engine ## fio verifies data through that engine
+	@scripts/test-fio.sh
+
+ublk: setup-build ## compile pflex-ublk, which attaches a volume as a block device (untried)
+	@cargo build --locked --profile $(PROFILE) --package pflex-ublk --features kernel
+
 up: build ## start a whole cluster on this machine: 3 MDMs, 3 SDSs, 1 SDC
 	@$(PFLEX) up $(ARGS)
 
@@ -73,11 +89,11 @@ test-powerflex: setup build ## PyPowerFlex, Ansible and Cinder from PyPI against
 bench-powerflex: setup build ## calls a second through the PowerFlex API
 	@scripts/test-powerflex.sh load
 
-deb: build ## Debian packages of the program and of its debug data, in target/deb
+deb: library ## Debian packages of the program with its library, and of its debug data, in target/deb
 	@scripts/setup.sh deb
 	@scripts/deb.sh $(ARGS)
 
-test-deploy: build ## as root: packages, the three-server guide, containers, a rolling upgrade and back; PREVIOUS=BINARY saves a build
+test-deploy: library ## as root: packages, the three-server guide, containers, a rolling upgrade and back; PREVIOUS=BINARY saves a build
 	@scripts/setup.sh deploy
 	@PREVIOUS="$(PREVIOUS)" scripts/test-deploy.sh $(ARGS)
 
@@ -108,8 +124,13 @@ partitions: setup build ## as root: break the network between hosts in several w
 	  cargo run --quiet --locked --profile $(PROFILE) --package pflex-jepsen -- --pflex $(PFLEX) --dir $$dir $(or $(ARGS),--check all); \
 	  rm -rf $$dir
 
-bench: setup build ## six block jobs with fio; PEER="fio arguments" runs them beside another target
-	@scripts/bench.sh $(if $(PEER),--peer "$(PEER)") $(ARGS)
+bench: setup fio-engine ## six block jobs with fio; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" run them beside others
+	@$(if $(VITASTOR),scripts/setup.sh peers)
+	@scripts/bench.sh --rounds 3 --library --costs $(if $(VITASTOR),--vitastor "$(VITASTOR)") $(if $(PEER),--peer "$(PEER)") $(ARGS)
+
+.PHONY: bench-cores
+bench-cores: setup build ## how the work spreads over 1, 2 and 4 data threads
+	@scripts/bench-cores.sh $(ARGS)
 
 bench-rebuild: setup build ## redundancy after a server is lost for good, under load, with each rebuild policy
 	@scripts/bench-rebuild.sh $(ARGS)

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Packs the built binary ($PFLEX) as pflex_VERSION_ARCH.deb, and its debug data as pflex-dbgsym. Needs no root.
+# Packs the built binary ($PFLEX) and the libpflex.so beside it as pflex_VERSION_ARCH.deb, and their debug data as pflex-dbgsym. Needs no root.
 # usage: deb.sh [DIR [REVISION]]      default: deb/ beside the build, and revision 1
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 umask 022
 
 binary=$(realpath "${PFLEX:-$target_dir/release/pflex}") out=$(realpath -m "${1:-$target_dir/deb}") deploy=$root/deploy
+library=${binary%/*}/libpflex.so
+[ -e "$library" ] || die "$library is missing: run 'make library'"
 version=$("$binary" --version | cut -d ' ' -f 2)-${2:-1}
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
@@ -24,15 +26,28 @@ printf 'pflex (%s) unstable; urgency=medium\n\n  * See upgrades.md in /usr/share
 # put PATH [MODE]: standard input becomes that file of the main package.
 put() { mkdir -p "$main/${1%/*}" && cat >"$main/$1" && chmod "${2:-644}" "$main/$1"; }
 
-# Debuggers and backtraces find the symbols by the build id.
-id=$(LC_ALL=C readelf --notes "$binary" | awk '/Build ID/ { print $3 }')
-[ -n "$id" ] || die "$binary has no build id"
-symbols=$debug/usr/lib/debug/.build-id/${id:0:2}/${id:2}.debug
-mkdir -p "${symbols%/*}"
-objcopy --only-keep-debug "$binary" "$symbols"
-chmod 644 "$symbols"
+# put_stripped FILE PATH MODE: its symbols go to the debug package, where debuggers and backtraces find them by the build id.
+put_stripped() {
+  local id symbols
+  id=$(LC_ALL=C readelf --notes "$1" | awk '/Build ID/ { print $3 }')
+  [ -n "$id" ] || die "$1 has no build id"
+  symbols=$debug/usr/lib/debug/.build-id/${id:0:2}/${id:2}.debug
+  mkdir -p "${symbols%/*}" "$main/${2%/*}"
+  objcopy --only-keep-debug "$1" "$symbols"
+  chmod 644 "$symbols"
+  objcopy --strip-all --remove-section=.comment --add-gnu-debuglink="$symbols" "$1" "$main/$2"
+  chmod "$3" "$main/$2"
+}
 ln -s pflex $debug/usr/share/doc/pflex-dbgsym
-objcopy --strip-all --remove-section=.comment --add-gnu-debuglink="$symbols" "$binary" $main/usr/bin/pflex
+put_stripped "$binary" usr/bin/pflex 755
+
+lib=usr/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH)
+put_stripped "$library" "$lib/libpflex.so.1" 644
+ln -s libpflex.so.1 "$main/$lib/libpflex.so"
+put usr/include/pflex.h <"$root/client/include/pflex.h"
+printf 'Name: pflex\nDescription: pflex client library\nVersion: %s\nLibs: -lpflex\n' "${version%-*}" | put "$lib/pkgconfig/pflex.pc"
+echo "libpflex 1 pflex (>= ${version%-*})" | put DEBIAN/shlibs
+echo 'activate-noawait ldconfig' | put DEBIAN/triggers
 
 "$binary" completions bash | put usr/share/bash-completion/completions/pflex
 "$binary" completions zsh | put usr/share/zsh/vendor-completions/_pflex
@@ -59,7 +74,7 @@ cp -r --no-preserve=mode "$deploy"/{*.toml,grafana,prometheus} $main/$doc/exampl
 cp -r --no-preserve=mode "$root/docs" $main/$doc
 ln -s examples $main/$doc/deploy # where the links of the documents lead
 
-dpkg-shlibdeps $main/usr/bin/pflex
+dpkg-shlibdeps $main/usr/bin/pflex "$main/$lib/libpflex.so.1"
 for package in pflex pflex-dbgsym; do
   (cd debian/$package && find . -type f ! -path './DEBIAN/*' ! -path './etc/*' -printf '%P\n' | sort | xargs md5sum >DEBIAN/md5sums)
   dpkg-gencontrol -p$package -Pdebian/$package

@@ -2,10 +2,11 @@
 # Installs the Debian packages that are missing: with apt where we are root or sudo asks no password; otherwise it
 # names them and stops. Each is looked for by what it brings, not by its name, so a machine that has a tool from
 # elsewhere is left alone and a second run calls no apt at all.
-# usage: setup.sh build|all|peers|telemetry|postgres|deb|deploy   build: to compile; all: also what the tests, the demo and the benchmark use; peers:
+# usage: setup.sh build|all|peers|telemetry|postgres|deb|deploy|fio   build: to compile; all: also what the tests, the demo and the benchmark use; peers:
 #                                   also the systems that `make bench-mdm` measures beside ours; telemetry: also the package
 #                                   clients with which `make test-telemetry` gets its tools; postgres: also the database of
-#                                   `make acceptance ARGS=postgres`; deb, deploy: to compile, and for `make deb` or `make test-deploy`
+#                                   `make acceptance ARGS=postgres`; deb, deploy: to compile, and for `make deb` or `make test-deploy`;
+#                                   fio: to compile, and for `make fio-engine`
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 
@@ -27,7 +28,8 @@ tool g++ g++
 tool strip binutils
 tool flock util-linux
 libclang
-if [[ ${1:-all} =~ ^(deb|deploy)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
+if [[ ${1:-all} =~ ^(deb|deploy|fio)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
+if [ "${1:-all}" = fio ]; then tool fio fio; fi
 if [ "${1:-all}" = deploy ]; then
   tool git git
   tool ip iproute2
@@ -37,7 +39,7 @@ if [ "${1:-all}" = deploy ]; then
   tool lintian lintian
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
-if [[ ! ${1:-all} =~ ^(build|deb|deploy)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then
   tool jq jq
   tool curl curl
   tool fio fio
@@ -97,4 +99,4 @@ if [ ${#missing[@]} -gt 0 ]; then
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
-if [[ ! ${1:-all} =~ ^(build|deb|deploy)$ ]]; then axe_core; fi
+if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then axe_core; fi

@@ -5,6 +5,7 @@
 
 use std::{error::Error, fmt, io};
 
+use pflex_credentials::CertificateError;
 use pflex_proto::status::{self, Reason};
 use tonic::{Code, Status};
 
@@ -118,6 +119,15 @@ impl Failure {
             next = cause.source();
         }
         lines
+    }
+}
+
+impl From<CertificateError> for Failure {
+    fn from(error: CertificateError) -> Self {
+        match error {
+            CertificateError::Io(what, error) => Self::io(what, error),
+            CertificateError::Key(..) | CertificateError::Unwritten(_) => Self::new(Exit::Failed, error.to_string()),
+        }
     }
 }
 

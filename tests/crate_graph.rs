@@ -1,5 +1,6 @@
 //! The crates depend on one another in one direction only:
 //! `proto <- common <- {mdm, sds, sdc, mgmt} <- pflex <- its tests`, and of `jepsen` only the tests know.
+//! The library is a second front end of the SDC: `sdc <- client <- ublk`.
 //!
 //! The four components never know one another: what one wants from another goes over the network, in `proto`'s words.
 //! Only so can each be restarted, upgraded and simulated alone. Cargo would let it rot silently; this test does not.
@@ -14,18 +15,24 @@ use serde_json::Value;
 const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-proto", &[]),
     ("pflex-common", &["pflex-proto"]),
+    ("pflex-credentials", &["pflex-proto", "pflex-common"]),
     ("pflex-mdm", &["pflex-proto", "pflex-common"]),
     ("pflex-sds", &["pflex-proto", "pflex-common"]),
     ("pflex-sdc", &["pflex-proto", "pflex-common"]),
     ("pflex-mgmt", &["pflex-proto", "pflex-common"]),
-    ("pflex", &["pflex-proto", "pflex-common", "pflex-mdm", "pflex-sds", "pflex-sdc", "pflex-mgmt"]),
+    (
+        "pflex",
+        &["pflex-proto", "pflex-common", "pflex-credentials", "pflex-mdm", "pflex-sds", "pflex-sdc", "pflex-mgmt"],
+    ),
+    ("pflex-client", &["pflex-proto", "pflex-common", "pflex-credentials", "pflex-sdc"]),
+    ("pflex-ublk", &["pflex-common", "pflex-sdc", "pflex-client"]),
     ("pflex-bench", &["pflex-proto", "pflex-common"]),
     // It judges the product from outside: a checker that shares code with what it checks shares its bugs.
     ("pflex-jepsen", &[]),
 ];
 
-/// The one exception: not `pflex` itself but its tests, which link nothing that is shipped, start clusters with jepsen.
-const TESTS_MAY_DEPEND_ON: (&str, &str) = ("pflex", "pflex-jepsen");
+/// What the tests of `pflex` may use, and `pflex` itself may not.
+const TESTS_MAY_DEPEND_ON: [&str; 3] = ["pflex-jepsen", "pflex-client", "pflex-ublk"];
 
 /// Crate name -> the names of everything in its three dependency sections.
 type Graph = BTreeMap<String, Vec<String>>;
@@ -61,7 +68,9 @@ fn workspace() -> Graph {
     let name = |value: &Value| value["name"].as_str().expect("packages and dependencies have names").to_owned();
     let list = |value: &Value| value.as_array().expect("a JSON list").clone();
     let counts = |package: &Value, dependency: &Value| {
-        dependency["kind"] != "dev" || (name(package).as_str(), name(dependency).as_str()) != TESTS_MAY_DEPEND_ON
+        dependency["kind"] != "dev"
+            || name(package) != "pflex"
+            || !TESTS_MAY_DEPEND_ON.contains(&name(dependency).as_str())
     };
     let dependencies = |package: &Value| {
         list(&package["dependencies"]).iter().filter(|dependency| counts(package, dependency)).map(name).collect()

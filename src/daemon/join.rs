@@ -27,7 +27,7 @@ use rcgen::KeyPair;
 use toml::{Table, Value};
 use uuid::Uuid;
 
-use super::{DaemonArgs, certificates::Certificates};
+use super::{Certificates, DaemonArgs, name_certificates};
 use crate::{
     context::parse_members,
     error::{Exit, Failure},
@@ -112,7 +112,7 @@ pub(super) fn settle(
             None => joining.own_address()?,
         };
         let mut table = joining.configuration(&reply, &host, devices)?;
-        certificates.tell(&mut table);
+        name_certificates(&mut table, &certificates);
         let text = format!("# Written when this {part} joined its cluster.\n{table}");
         durable::replace_private(&path, text.as_bytes())
             .map_err(|error| Failure::io(&error, error.io().kind().into()))?;

@@ -3,10 +3,8 @@
 //! The component crates do the work; here is what all have alike: the configuration from file, variables and flags, the
 //! pid file, the log, signals, and an exit status that says why it ended.
 
-mod certificates;
 pub(crate) mod check;
 mod exit;
-mod following;
 mod join;
 mod keys;
 mod notify;
@@ -29,19 +27,17 @@ use crate::{
     error::{Exit, Failure},
     target::Target,
 };
-pub(crate) use certificates::{Certificates, DUE as RENEWAL_DUE};
 use exit::ended;
-use following::Following;
 use join::{DeviceArgs, JoinArgs};
 pub(crate) use join::{MDM_API, MDM_RAFT, make_private};
+pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
 use pflex_mdm::{
     daemon::{DaemonError, MdmConfig, MdmConfigFile},
     raft::StoreError,
 };
 pub(crate) use pid_file::{PidFile, Running};
 pub(crate) use role::Role;
-use settings::Tls;
-pub(crate) use settings::{PID_FILE, Settings};
+pub(crate) use settings::{PID_FILE, Settings, name_certificates};
 
 /// Flags of each daemon. Every key of the file can be given by `--set KEY=VALUE` or by a variable `PFLEX_<KIND>_<KEY>`.
 #[derive(clap::Args, Debug)]
@@ -182,9 +178,8 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(Telemetry, Option<Pi
         tracing::warn!("the variable {variable} is ignored: pflex {} has no such setting", settings.kind);
     }
     raise_file_limit();
-    if let Some(Tls { dir, encryption, configured }) = &settings.tls {
-        let (certificates, is_console) = (Certificates::at(dir.clone()), !configured && settings.kind == "mgmt");
-        certificates.assume(Some(*encryption), is_console).map_err(|error| settings.refuse(error))?;
+    if let Some(tls) = &settings.tls {
+        tls.assume(settings.kind).map_err(|error| settings.refuse(error))?;
     }
     data::choose(settings.data_plane);
     // Dropped in this order: who asks for the pid file after its end finds no process that still sends.
@@ -220,12 +215,7 @@ fn serve<E: Error + Send + Sync + 'static>(
     let outcome = runtime.block_on(async {
         let shutdown = shutdown::on_signal().map_err(|error| Failure::io("catch signals", error))?;
         tokio::spawn(notify::run(shutdown.clone()));
-        if let Some(tls) = &settings.tls {
-            tokio::spawn(Certificates::keep_new(tls.dir.clone(), kind, settings.mdms()));
-        }
-        if let Some(following) = Following::new(settings, name) {
-            tokio::spawn(following.run());
-        }
+        pflex_credentials::maintain(kind, name, settings.mdms(), settings.data_dir().as_deref(), settings.tls.as_ref());
         daemon(shutdown).await.map_err(|error| ended(kind, &error))
     });
     // A thread that hangs in a disk must not keep the process.

@@ -11,9 +11,11 @@ use std::{
 };
 
 use pflex_common::{
-    net::{Endpoint, data::DataPlane, identity::Encryption},
+    net::{Endpoint, data::DataPlane},
     size::parse_size,
 };
+pub(super) use pflex_credentials::TLS_CERTIFICATES;
+use pflex_credentials::{DATA_PLANE, TLS_MODE, Tls, TlsKeys};
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
@@ -31,22 +33,8 @@ use crate::{
 /// The key that names the pid file.
 pub(crate) const PID_FILE: &str = "pid_file";
 
-/// The key that names the directory with this process's certificates.
-pub(super) const TLS_CERTIFICATES: &str = "tls_certificates";
-/// The key that says how far the cluster is with its encryption.
-const TLS_MODE: &str = "tls_mode";
-/// The key that says whether data is encrypted between hosts.
-const DATA_PLANE: &str = "data_plane";
 /// Keys that every daemon has, and no component knows.
 pub(super) const OF_ALL: [&str; 4] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE];
-
-/// Certificates, and what they are for.
-pub(super) struct Tls {
-    pub(super) dir: PathBuf,
-    pub(super) encryption: Encryption,
-    /// The configuration names them. If not, the process got them while it ran.
-    pub(super) configured: bool,
-}
 
 /// The resolved table.
 pub(crate) struct Settings {
@@ -139,33 +127,9 @@ impl Settings {
     pub(super) fn take_common_keys(mut self) -> Result<Self, Problem> {
         self.pid_file = self.take_text(PID_FILE)?.map(PathBuf::from);
         let (certificates, mode) = (self.take_text(TLS_CERTIFICATES)?, self.take_text(TLS_MODE)?);
-        let mode = mode.map(|mode| mode.parse::<Encryption>()).transpose();
-        let mode = mode.map_err(|error| self.problem(format!("`{TLS_MODE}`: {error}")))?;
-        let plane = self.take_text(DATA_PLANE)?.map(|plane| plane.parse()).transpose();
-        self.data_plane =
-            plane.map_err(|error: String| self.problem(format!("`{DATA_PLANE}`: {error}")))?.unwrap_or_default();
-        self.tls = match (certificates, mode) {
-            (None, Some(_)) => {
-                return Err(self.problem(format!("`{TLS_MODE}` is of no use without `{TLS_CERTIFICATES}`")));
-            }
-            (Some(dir), mode) => {
-                let encryption = mode.unwrap_or(Encryption::Require);
-                Some(Tls { dir: dir.into(), encryption, configured: true })
-            }
-            (None, None) => self.taken()?,
-        };
-        if matches!(self.data_plane, DataPlane::Tls | DataPlane::Integrity) && self.tls.is_none() {
-            return Err(self.problem(format!("this `{DATA_PLANE}` needs `{TLS_CERTIFICATES}`")));
-        }
+        let keys = TlsKeys { certificates, mode, data_plane: self.take_text(DATA_PLANE)? };
+        (self.tls, self.data_plane) = keys.resolve(self.data_dir().as_deref()).map_err(|why| self.problem(why))?;
         Ok(self)
-    }
-
-    /// What the process got while it ran, by `pflex cluster secure`.
-    fn taken(&self) -> Result<Option<Tls>, Problem> {
-        let Some(certificates) = self.data_dir().map(|dir| Certificates::in_data_dir(&dir)) else { return Ok(None) };
-        let encryption = certificates.taken().map_err(|why| self.problem(why))?;
-        let tls = |encryption| Tls { dir: certificates.dir().to_owned(), encryption, configured: false };
-        Ok(encryption.map(tls))
     }
 
     /// Where the process keeps what is its own.
@@ -264,6 +228,11 @@ impl Settings {
         }
         Ok(())
     }
+}
+
+/// Has a configuration name these certificates.
+pub(crate) fn name_certificates(configuration: &mut Table, certificates: &Certificates) {
+    configuration.insert(TLS_CERTIFICATES.to_owned(), Value::String(certificates.dir().display().to_string()));
 }
 
 fn failure(kind: &str, path: &Path, problem: &Problem) -> Failure {

@@ -183,6 +183,19 @@ pub enum ConfigError {
 }
 
 impl ConfigFile {
+    /// For an SDC inside an application. It serves no NBD, and leaves the default ports to the daemon of its host: the system
+    /// chooses others.
+    #[must_use]
+    pub fn embedded(mut self) -> Self {
+        let ports = [&mut self.control, &mut self.management].into_iter();
+        for port in ports.chain(&mut self.listen_control).chain(&mut self.listen_management) {
+            if [default_control().port(), default_management().port()].contains(&port.port()) {
+                *port = Endpoint::new(port.host(), 0);
+            }
+        }
+        Self { nbd: default_nbd(), listen_nbd: None, nbd_socket: None, nbd_tls: None, ..self }
+    }
+
     /// Checks it.
     ///
     /// # Errors

@@ -5,21 +5,32 @@ use std::path::PathBuf;
 
 use pflex_common::net::{self, Endpoint};
 use tokio::net::{TcpListener, UnixListener};
+use tokio::runtime::{Handle, Runtime};
 
 use super::SdcError;
 
 /// See the module.
-pub(super) struct DataPlane(Option<tokio::runtime::Runtime>);
+pub(super) struct DataPlane {
+    handle: Handle,
+    /// None where the runtime is that of an application.
+    owned: Option<Runtime>,
+}
 
 impl DataPlane {
     pub(super) fn start(threads: usize) -> Result<Self, SdcError> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(threads).thread_name("sdc-data").enable_all().build();
-        runtime.map(|runtime| Self(Some(runtime))).map_err(SdcError::Threads)
+        runtime
+            .map(|runtime| Self { handle: runtime.handle().clone(), owned: Some(runtime) })
+            .map_err(SdcError::Threads)
     }
 
-    pub(super) fn runtime(&self) -> &tokio::runtime::Runtime {
-        self.0.as_ref().expect("taken only by drop")
+    pub(super) const fn borrowed(handle: Handle) -> Self {
+        Self { handle, owned: None }
+    }
+
+    pub(super) const fn runtime(&self) -> &Handle {
+        &self.handle
     }
 
     pub(super) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
@@ -47,7 +58,7 @@ impl DataPlane {
 impl Drop for DataPlane {
     fn drop(&mut self) {
         // Requests were drained; what still runs waits for a cluster that may never answer.
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.owned.take() {
             runtime.shutdown_background();
         }
     }

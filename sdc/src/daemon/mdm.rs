@@ -14,6 +14,7 @@ use pflex_common::net::Endpoint;
 use pflex_common::registration::{self, RegistrationError, Takeover, reachable_at};
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};
+use pflex_proto::pb::discovery_client::DiscoveryClient;
 use pflex_proto::pb::liveness_client::LivenessClient;
 use pflex_proto::pb::tokens_client::TokensClient;
 use pflex_proto::pb::{
@@ -44,7 +45,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The addresses this process listens on, with the ports it really got.
 #[derive(Clone, Debug)]
 pub(super) struct Addresses {
-    pub(super) nbd: Endpoint,
+    /// Empty inside an application.
+    pub(super) nbd: String,
     control: Endpoint,
     management: Endpoint,
 }
@@ -52,12 +54,12 @@ pub(super) struct Addresses {
 impl Addresses {
     pub(super) fn bound(
         config: &SdcConfig,
-        nbd: &TcpListener,
+        nbd: Option<&TcpListener>,
         control: &TcpListener,
         management: &TcpListener,
     ) -> Self {
         Self {
-            nbd: reachable_at(&config.nbd, nbd),
+            nbd: nbd.map(|nbd| reachable_at(&config.nbd, nbd).to_string()).unwrap_or_default(),
             control: reachable_at(&config.control, control),
             management: reachable_at(&config.management, management),
         }
@@ -91,15 +93,30 @@ pub(super) async fn register(
 
 /// Asks the MDMs who this client is, until they answer; nothing is registered by that.
 pub(super) async fn introduce(client: &MdmClient, config: &SdcConfig, state: &State) {
-    let request = RegisterRequest {
+    // A refusal is an answer: the registration will hear it too.
+    let _ = registration::register(client, state.cluster(), state.generation(), introduction(config)).await;
+}
+
+/// Returns an error if the MDMs say that they have no client of this name. Cancel-safe.
+pub(super) async fn check_known(client: &MdmClient, config: &SdcConfig) -> Result<(), SdcError> {
+    let call = |connection| async move { DiscoveryClient::new(connection).register(introduction(config)).await };
+    match client.read(TOKEN_PATIENCE, call).await {
+        Err(error) if error.reason() == Some(Reason::NotFound) => {
+            let why = format!("the cluster has no client of this name; run `pflex sdc add {}`", config.name);
+            Err(SdcError::Refused { name: config.name.clone(), why })
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn introduction(config: &SdcConfig) -> RegisterRequest {
+    RegisterRequest {
         kind: ComponentKind::Sdc.into(),
         name: config.name.clone(),
         process_id: ProcessId::default().as_bytes().to_vec(),
         introduce: true,
         ..Default::default()
-    };
-    // A refusal is an answer: the registration will hear it too.
-    let _ = registration::register(client, state.cluster(), state.generation(), request).await;
+    }
 }
 
 fn request(config: &SdcConfig, state: &State, process: ProcessId, addresses: &Addresses) -> RegisterRequest {
@@ -111,7 +128,7 @@ fn request(config: &SdcConfig, state: &State, process: ProcessId, addresses: &Ad
         addresses: Some(pb::Addresses {
             control: addresses.control.to_string(),
             management: addresses.management.to_string(),
-            nbd: addresses.nbd.to_string(),
+            nbd: addresses.nbd.clone(),
             ..Default::default()
         }),
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -21,6 +21,7 @@ mod state;
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use pflex_common::net;
@@ -98,5 +99,26 @@ pub enum SdcError {
 ///
 /// Boxed, so that the whole process is compiled with its own crate and not again with whoever runs it.
 pub fn run(config: SdcConfig, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdcError>> {
-    Box::pin(serve::serve(config, shutdown))
+    Box::pin(serve::serve(config, None, shutdown))
+}
+
+/// What an SDC inside an application's process has in place of data threads and NBD.
+#[derive(Debug)]
+pub struct Embedding {
+    /// Where block IO runs. Somebody must drive it until the SDC has ended.
+    pub data: tokio::runtime::Handle,
+    /// Gets the volumes once the first map is there.
+    pub ready: tokio::sync::oneshot::Sender<Arc<MappedVolumes>>,
+}
+
+/// Runs an SDC inside an application until `shutdown`, with a configuration from [`ConfigFile::embedded`].
+///
+/// # Errors
+/// See [`SdcError`]. Unlike the daemon it does not wait for an operator to add its name to the cluster.
+pub fn run_embedded(
+    config: SdcConfig,
+    embedding: Embedding,
+    shutdown: Shutdown,
+) -> BoxFuture<'static, Result<(), SdcError>> {
+    Box::pin(serve::serve(config, Some(embedding), shutdown))
 }

@@ -25,7 +25,7 @@ use tracing::{info, warn};
 use super::data_plane::DataPlane;
 use super::mdm::{self, Addresses};
 use super::state::State;
-use super::{MappedVolumes, NbdTls, SdcConfig, SdcError, exports, kept, management, rates, reach};
+use super::{Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError, exports, kept, management, rates, reach};
 use crate::engine::{Engine, Identity, Marks, Patience, Routes, TokenKeeper};
 use crate::nbd::{NbdServer, ServerLimits};
 
@@ -34,7 +34,7 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// How long an MDM has to answer a process that could go on without. Longer than most elections.
 const RESUME_AFTER: Duration = Duration::from_secs(1);
 
-pub(super) async fn serve(config: SdcConfig, shutdown: Shutdown) -> Result<(), SdcError> {
+pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutdown: Shutdown) -> Result<(), SdcError> {
     // Its own, because a process that is superseded stops by itself.
     let shutdown = shutdown.child_token();
     telemetry::describe(telemetry::INSTANCE, &config.name);
@@ -50,10 +50,13 @@ pub(super) async fn serve(config: SdcConfig, shutdown: Shutdown) -> Result<(), S
         warn!(address = %config.nbd.listen, "NBD has no TLS: whoever reaches it can use the volumes; set `nbd_tls`");
     }
     let key = config.volume_key_file.as_deref().map(ClientKey::load).transpose()?;
-    let data = DataPlane::start(config.data_threads)?;
-    let Ports { nbd, unix, management, control } = Ports::take(&config, &data).await?;
+    let data = match &embedding {
+        Some(embedding) => DataPlane::borrowed(embedding.data.clone()),
+        None => DataPlane::start(config.data_threads)?,
+    };
+    let Ports { nbd, unix, management, control } = Ports::take(&config, &data, embedding.is_none()).await?;
     pflex_common::startup::announce_listening();
-    let addresses = Addresses::bound(&config, &nbd, &control, &management);
+    let addresses = Addresses::bound(&config, nbd.as_ref(), &control, &management);
 
     // Remembers the members: the configured ones may all have been replaced when this process starts again.
     let memory = config.data_dir.join("mdms");
@@ -63,6 +66,7 @@ pub(super) async fn serve(config: SdcConfig, shutdown: Shutdown) -> Result<(), S
 
     let (identity, kept) = tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
+        Err(unknown) = mdm::check_known(&client, &config), if embedding.is_some() => return Err(unknown),
         known = identify(&client, &config, &mut state, &addresses) => known?,
     };
     let map = kept.as_ref().map(|kept| kept.map.clone());
@@ -112,11 +116,17 @@ pub(super) async fn serve(config: SdcConfig, shutdown: Shutdown) -> Result<(), S
     let _published = told.publish();
     others.push(tokio::spawn(management::serve(management, health_service, told, shutdown.clone())));
 
-    let mut serving = vec![data.runtime().spawn(server.clone().serve_tcp(nbd, shutdown.clone()))];
+    let mut serving =
+        Vec::from_iter(nbd.map(|nbd| data.runtime().spawn(server.clone().serve_tcp(nbd, shutdown.clone()))));
     if let Some(unix) = unix {
         serving.push(data.runtime().spawn(server.serve_unix(unix, shutdown.clone())));
     }
     management::serving(&health).await;
+    if let Some(embedding) = embedding
+        && embedding.ready.send(Arc::clone(&volumes)).is_ok()
+    {
+        shutdown.cancelled().await;
+    }
     for task in serving {
         // A task that panicked has said so; the others still end in order.
         let _ = task.await;
@@ -130,6 +140,7 @@ pub(super) async fn serve(config: SdcConfig, shutdown: Shutdown) -> Result<(), S
     for task in others {
         let _ = task.await;
     }
+    volumes.engine().release();
     if let Some(path) = &config.nbd_socket {
         let _ = std::fs::remove_file(path);
     }
@@ -143,16 +154,16 @@ pub(super) async fn serve(config: SdcConfig, shutdown: Shutdown) -> Result<(), S
 
 /// The ports of the process. They are taken before the cluster is asked for anything.
 struct Ports {
-    nbd: TcpListener,
+    nbd: Option<TcpListener>,
     unix: Option<UnixListener>,
     management: TcpListener,
     control: TcpListener,
 }
 
 impl Ports {
-    async fn take(config: &SdcConfig, data: &DataPlane) -> Result<Self, SdcError> {
+    async fn take(config: &SdcConfig, data: &DataPlane, serves_nbd: bool) -> Result<Self, SdcError> {
         Ok(Self {
-            nbd: data.listen(config.nbd.listen.clone()).await?,
+            nbd: if serves_nbd { Some(data.listen(config.nbd.listen.clone()).await?) } else { None },
             unix: config.nbd_socket.clone().map(|path| data.listen_unix(path)).transpose()?,
             management: net::listen("SDC management", &config.management.listen).await?,
             control: net::listen("SDC control", &config.control.listen).await?,

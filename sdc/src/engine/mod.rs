@@ -178,6 +178,11 @@ impl Engine {
         futures::future::join_all(volumes.map(|volume| async move { volume.settle().await })).await;
     }
 
+    /// Closes all volumes and keeps their marks. Volumes hold the engine, so without this it would never be freed.
+    pub fn release(&self) {
+        self.volumes.lock().expect("no holder panics").drain().for_each(|(_, volume)| volume.close());
+    }
+
     /// The link to a device, made when it is not there yet.
     fn link(&self, device: DeviceId) -> link::Link {
         let mut links = self.links.lock().expect("no holder panics");

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::Tool;
 use crate::{
     context::{self, ContextFile},
-    daemon::{Certificates, MDM_API, MDM_RAFT, make_private},
+    daemon::{Certificates, MDM_API, MDM_RAFT, make_private, name_certificates},
     error::{Exit, Failure},
     output::{Document, Record},
     units::parse_host,
@@ -97,7 +97,7 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
 
     // Last: without it nothing was begun.
     let mut table = Table::try_from(&file).map_err(|error| refuse(Exit::Failed, error.to_string()))?;
-    certificates.tell(&mut table);
+    name_certificates(&mut table, &certificates);
     let text = format!("# The first MDM of its cluster. Others come with `pflex cluster join-token create`.\n{table}");
     durable::replace_private(&path, text.as_bytes()).map_err(|error| Failure::io(&error, error.io().kind().into()))?;
     eprintln!("the password of {user} is shown this once");

@@ -59,6 +59,9 @@ impl<'a> Client<'a> {
     pub(super) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
         let named = one(FRESH, args.sdc.as_deref().unwrap_or_default());
         let mut rows = ask!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
+        let is_in_application =
+            |row: &SdcRow| row.sdc.iter().flat_map(|sdc| &sdc.addresses).any(|at| at.nbd.is_empty());
+        rows.retain(|row| !is_in_application(row));
         if rows.len() > 1 {
             let here = pflex_common::host::name();
             let is_here =
@@ -66,7 +69,7 @@ impl<'a> Client<'a> {
             rows.retain(|row| row.status == "ACTIVE" && is_here(row));
         }
         let sdc = rows.into_iter().find_map(|row| row.sdc).ok_or_else(|| {
-            Failure::new(Exit::Usage, "the data goes through a storage client, and none runs on this host")
+            Failure::new(Exit::Usage, "the data goes through a storage client with NBD, and none runs on this host")
                 .remedy("name one with --sdc")
         })?;
         let address = args.nbd.unwrap_or_else(|| sdc.addresses.clone().unwrap_or_default().nbd);

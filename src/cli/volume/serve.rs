@@ -1,6 +1,6 @@
 //! `pflex volume map --wait`: done when the client serves the volume. Mapping is a fact of the cluster at once; the client
 //! hears of it a moment later, and only its own word counts, given at its NBD port or, if only its own host reaches that, at
-//! its management port.
+//! its management port. A client inside an application has only that one.
 
 use std::{
     net::ToSocketAddrs as _,
@@ -45,12 +45,13 @@ async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Resu
     let fresh = Freshness::Linearizable;
     let row = only(ask!(session, what, fresh, AdminClient.list_sdcs(one(fresh, sdc)))?.sdcs, "sdc", sdc)?;
     let Addresses { nbd, management, .. } = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default();
-    if nbd.is_empty() {
+    if nbd.is_empty() && management.is_empty() {
         return Ok(Some(format!("{sdc} has not registered")));
     }
     // Its loopback address is not ours: nobody would answer there, or another client.
     let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
-    if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(|endpoint| is_private && !endpoint.is_local()) {
+    let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
+    if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(is_only_way) {
         return Ok(match probe::client(endpoint, ANSWER).await {
             Answer::Serves(stats) if stats.volumes.iter().any(|served| served.volume_id == volume.id) => None,
             Answer::Serves(_) => Some(format!("{sdc} does not serve it")),

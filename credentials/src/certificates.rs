@@ -4,6 +4,9 @@
 //! The key stays the same, so that no crash can leave a certificate beside another's key.
 
 use std::{
+    fs::DirBuilder,
+    io,
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -20,10 +23,6 @@ use pflex_common::{
 };
 use pflex_proto::pb::{self, AuthoritiesRequest, RenewRequest, joining_client::JoiningClient};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
-use toml::{Table, Value};
-
-use super::{join::make_private, settings::TLS_CERTIFICATES};
-use crate::error::{Exit, Failure};
 
 /// In a data directory.
 const DIR: &str = "tls";
@@ -31,7 +30,7 @@ const DIR: &str = "tls";
 const MODE: &str = "mode";
 const NONE: &str = "none";
 /// When the next certificate is due, in milliseconds of the wall clock.
-pub(crate) const DUE: &str = "renew-at";
+pub const DUE: &str = "renew-at";
 /// The clock may be set while this waits.
 const LOOK_EVERY: Duration = Duration::from_secs(600);
 /// After a try that failed: a third of the certificate's life is left.
@@ -39,6 +38,20 @@ const RETRY: Duration = Duration::from_secs(60);
 /// By then all processes that run have looked.
 const OTHERS_FOLLOW: Duration = Duration::from_secs(3_600);
 const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Why a key or a certificate cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    /// What was tried, and the system's answer.
+    #[error("{0}: {1}")]
+    Io(String, io::Error),
+    /// The file holds no key.
+    #[error("key {0}: {1}")]
+    Key(PathBuf, rcgen::Error),
+    /// A file could not be replaced.
+    #[error("{0}: {reason}", reason = .0.io())]
+    Unwritten(#[from] DurableError),
+}
 
 /// Why there is no new certificate yet.
 #[derive(Debug, thiserror::Error)]
@@ -55,43 +68,46 @@ enum RenewError {
 
 /// Where they are.
 #[derive(Clone, Debug)]
-pub(crate) struct Certificates(PathBuf);
+pub struct Certificates(PathBuf);
 
 impl Certificates {
-    pub(crate) fn in_data_dir(dir: &Path) -> Self {
+    /// At their usual place in a data directory.
+    pub fn in_data_dir(dir: &Path) -> Self {
         Self(dir.join(DIR))
     }
 
     /// In this directory itself.
-    pub(crate) const fn at(dir: PathBuf) -> Self {
+    pub const fn at(dir: PathBuf) -> Self {
         Self(dir)
     }
 
-    pub(crate) fn dir(&self) -> &Path {
+    /// The directory.
+    pub fn dir(&self) -> &Path {
         &self.0
     }
 
     /// The process's key, made if there is none.
-    pub(crate) fn own_key(&self) -> Result<KeyPair, Failure> {
-        make_private(&self.0)?;
+    pub fn own_key(&self) -> Result<KeyPair, CertificateError> {
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
+        made.map_err(|error| CertificateError::Io(format!("make {}", self.0.display()), error))?;
         let path = self.0.join(SERVER_KEY);
-        let broken = |error: rcgen::Error| Failure::new(Exit::Failed, format!("key {}: {error}", path.display()));
+        let broken = |error| CertificateError::Key(path.clone(), error);
         if path.exists() {
             let text = std::fs::read_to_string(&path)
-                .map_err(|error| Failure::io(format!("read {}", path.display()), error))?;
+                .map_err(|error| CertificateError::Io(format!("read {}", path.display()), error))?;
             return KeyPair::from_pem(&text).map_err(broken);
         }
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(broken)?;
-        durable::replace_private(&path, key.serialize_pem().as_bytes()).map_err(|error| unwritten(&error))?;
+        durable::replace_private(&path, key.serialize_pem().as_bytes())?;
         Ok(key)
     }
 
     /// Keeps what the cluster has given.
-    pub(crate) fn write(&self, given: &pb::Certificates) -> Result<(), Failure> {
-        self.keep(given).map_err(|error| unwritten(&error))
+    pub fn write(&self, given: &pb::Certificates) -> Result<(), CertificateError> {
+        Ok(self.keep(given)?)
     }
 
-    pub(super) fn keep(&self, given: &pb::Certificates) -> Result<(), DurableError> {
+    pub(crate) fn keep(&self, given: &pb::Certificates) -> Result<(), DurableError> {
         durable::replace_private(&self.0.join(AUTHORITY), given.authorities.as_bytes())?;
         // A console shows nothing.
         if given.chain.is_empty() {
@@ -102,7 +118,7 @@ impl Certificates {
     }
 
     /// How far the process went while it ran; none: it speaks plain text.
-    pub(super) fn taken(&self) -> Result<Option<Encryption>, String> {
+    pub(crate) fn taken(&self) -> Result<Option<Encryption>, String> {
         let path = self.0.join(MODE);
         let text = durable::read_if_exists(&path).map_err(|error| format!("{error}: {}", error.io()))?;
         match text.as_deref().map(String::from_utf8_lossy).as_deref().map(str::trim) {
@@ -112,13 +128,13 @@ impl Certificates {
     }
 
     /// It goes there, also at its next start.
-    pub(super) fn take(&self, encryption: Option<Encryption>) -> Result<(), DurableError> {
+    pub(crate) fn take(&self, encryption: Option<Encryption>) -> Result<(), DurableError> {
         let word = encryption.map_or(NONE, Encryption::word);
         durable::replace_private(&self.0.join(MODE), format!("{word}\n").as_bytes())
     }
 
     /// Has the process use them from now on, as far as that. Others ask a console for nothing, so it only has to know them.
-    pub(super) fn assume(&self, encryption: Option<Encryption>, is_console: bool) -> Result<(), TlsError> {
+    pub(crate) fn assume(&self, encryption: Option<Encryption>, is_console: bool) -> Result<(), TlsError> {
         match encryption {
             None => identity::forget(),
             Some(encryption) if is_console => identity::trust_for(&self.0, encryption)?,
@@ -127,14 +143,9 @@ impl Certificates {
         Ok(())
     }
 
-    /// Has a configuration name them.
-    pub(crate) fn tell(&self, configuration: &mut Table) {
-        configuration.insert(TLS_CERTIFICATES.to_owned(), Value::String(self.0.display().to_string()));
-    }
-
     /// Gets a new certificate whenever one is due, as long as the process runs. `dir` is of another kind if the process names
     /// certificates that somebody brought: those are left alone.
-    pub(super) async fn keep_new(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>) {
+    pub(crate) async fn keep_new(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>) {
         if identity::own().is_none() || mdm.is_empty() {
             return;
         }
@@ -222,10 +233,6 @@ impl Certificates {
 /// At two thirds of its life.
 const fn due(now_ms: u64, valid_ms: u64) -> u64 {
     now_ms.saturating_add(valid_ms / 3 * 2)
-}
-
-fn unwritten(error: &DurableError) -> Failure {
-    Failure::new(Exit::Failed, format!("{error}: {}", error.io()))
 }
 
 #[cfg(test)]

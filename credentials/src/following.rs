@@ -4,7 +4,7 @@
 //! How far it is stands beside its certificates in its data directory, and is in force again after its next start without a line in
 //! its configuration. A configuration that names certificates wins: such a process only says how far it is.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use pflex_common::{
     durable::DurableError,
@@ -20,8 +20,7 @@ use pflex_proto::{
     status::Reason,
 };
 
-use super::{Certificates, settings::Settings};
-use crate::error::Failure;
+use crate::{CertificateError, Certificates, Tls};
 
 /// Before another try: there is no leader, or the MDMs are of an older build. Shorter than the time after which the leader takes this
 /// process for down.
@@ -30,13 +29,24 @@ const RETRY: Duration = Duration::from_secs(5);
 const UNKNOWN: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(5);
 
+/// Spawns the tasks that renew the certificate of this process, of a `kind` such as `sdc`, and that follow the cluster between plain
+/// text and TLS. They end with the present runtime.
+pub fn maintain(kind: &'static str, name: String, mdm: Vec<Endpoint>, data_dir: Option<&Path>, tls: Option<&Tls>) {
+    if let Some(tls) = tls {
+        tokio::spawn(Certificates::keep_new(tls.dir.clone(), kind, mdm.clone()));
+    }
+    if let Some(following) = Following::new(kind, name, mdm, data_dir, tls) {
+        tokio::spawn(following.run());
+    }
+}
+
 /// Why a process stays where it is.
 #[derive(Debug, thiserror::Error)]
 enum FollowError {
     #[error(transparent)]
     Mdm(#[from] MdmError),
     #[error("{0}")]
-    Key(Failure),
+    Key(CertificateError),
     #[error(transparent)]
     File(#[from] DurableError),
     #[error(transparent)]
@@ -52,7 +62,7 @@ impl FollowError {
 
 /// Who follows.
 #[derive(Debug)]
-pub(super) struct Following {
+struct Following {
     kind: ComponentKind,
     name: String,
     mdm: Vec<Endpoint>,
@@ -63,10 +73,10 @@ pub(super) struct Following {
 
 impl Following {
     /// None: it knows no MDM, or nowhere to keep certificates.
-    pub(super) fn new(settings: &Settings, name: String) -> Option<Self> {
-        let (mdm, certificates) = (settings.mdms(), Certificates::in_data_dir(&settings.data_dir()?));
-        let configured = settings.tls.as_ref().is_some_and(|tls| tls.configured);
-        let kind = match settings.kind {
+    fn new(kind: &str, name: String, mdm: Vec<Endpoint>, data_dir: Option<&Path>, tls: Option<&Tls>) -> Option<Self> {
+        let certificates = Certificates::in_data_dir(data_dir?);
+        let configured = tls.is_some_and(|tls| tls.configured);
+        let kind = match kind {
             "mdm" => ComponentKind::Mdm,
             "sds" => ComponentKind::Sds,
             "sdc" => ComponentKind::Sdc,
@@ -76,7 +86,7 @@ impl Following {
     }
 
     /// As long as the process runs.
-    pub(super) async fn run(self) {
+    async fn run(self) {
         let client = MdmClient::new(self.name.clone(), self.mdm.clone());
         let mut renews = identity::own().is_some();
         loop {

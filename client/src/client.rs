@@ -1,0 +1,203 @@
+//! The SDC of this process, from its registration to its end.
+//!
+//! A control thread runs the daemon's own code for the map, health reports, certificates and the management port. Block IO runs
+//! in the [`Driver`]. A process has at most one client, because its TLS identity is process-wide.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+    sync::{
+        Arc, Once, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use pflex_common::{
+    net::{data, identity},
+    shutdown::Shutdown,
+    telemetry,
+};
+use pflex_sdc::{
+    block::Exports as _,
+    daemon::{self, Embedding, MappedVolumes},
+};
+use tokio::sync::oneshot;
+
+use crate::{Error, Volume, config::Config, driver::Driver};
+
+/// How long a name lookup or a file write of the control thread may delay the end.
+const LAST_WORK: Duration = Duration::from_secs(5);
+
+/// A registered SDC. Dropping it ends the SDC; requests on its volumes then fail.
+#[derive(Debug)]
+pub struct Client {
+    volumes: Arc<MappedVolumes>,
+    control: Control,
+}
+
+impl Client {
+    /// Starts the threads of the SDC that a configuration file describes. They inherit this thread's signal mask.
+    ///
+    /// # Errors
+    /// When the configuration is wrong, or this process has a client already.
+    pub fn start(config: &Path) -> Result<Connecting, Error> {
+        let (config, slot) = (Config::read(config)?, ProcessSlot::take()?);
+        prepare_process(&config)?;
+        let no_thread = |error| Error::io("start a thread", &error);
+        let shared =
+            Shared { driver: Arc::new(Driver::start(config.sdc.busy_poll).map_err(no_thread)?), ended: Arc::default() };
+        let mdms = config.sdc.mdm.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let ((ready, volumes), shutdown) = (oneshot::channel(), Shutdown::new());
+        let embedding = Embedding { data: shared.driver.handle(), ready };
+        let (ended, stop) = (Arc::clone(&shared.ended), shutdown.clone());
+        let thread = thread::Builder::new().name("pflex-control".into()).spawn(move || {
+            let why = catch_unwind(AssertUnwindSafe(|| run_control(config, embedding, stop)));
+            ended.get_or_init(|| why.unwrap_or_else(|_panic| Error::panicked()));
+        });
+        let control = Control { shared, shutdown, thread: Some(thread.map_err(no_thread)?), _slot: slot };
+        Ok(Connecting { volumes, control, mdms })
+    }
+
+    /// Opens a volume that is mapped to this client. Its submitted requests carry tags of type `T`.
+    ///
+    /// # Errors
+    /// When it is not mapped, or its key is missing.
+    pub fn open<T>(&self, name: &str) -> Result<Volume<T>, Error> {
+        if name.is_empty() {
+            return Err(Error::invalid("the name of the volume is empty"));
+        }
+        let shared = &self.control.shared;
+        shared.check_running()?;
+        Ok(Volume::new(shared.driver.block_on(self.volumes.open(name))?, shared.clone()))
+    }
+
+    /// How many volume handles are open.
+    pub fn open_volumes(&self) -> usize {
+        Arc::strong_count(&self.control.shared.driver) - 1
+    }
+}
+
+/// A client that has not registered yet.
+#[derive(Debug)]
+pub struct Connecting {
+    volumes: oneshot::Receiver<Arc<MappedVolumes>>,
+    control: Control,
+    mdms: String,
+}
+
+impl Connecting {
+    /// Waits until the client knows its volumes.
+    ///
+    /// # Errors
+    /// When the SDC cannot start, or the timeout is over.
+    pub fn wait(self, timeout: Option<Duration>) -> Result<Client, Error> {
+        let (Self { volumes, mut control, mdms }, timeout) = (self, timeout.unwrap_or(Duration::MAX));
+        match control.shared.driver.block_on(async { tokio::time::timeout(timeout, volumes).await }) {
+            Ok(Ok(volumes)) => Ok(Client { volumes, control }),
+            Ok(Err(_ended)) => {
+                control.stop();
+                Err(control.shared.ended.get().cloned().unwrap_or_else(Error::panicked))
+            }
+            Err(_elapsed) => Err(Error::new(
+                libc::ETIMEDOUT,
+                format!("not registered with the MDMs at {mdms} within {timeout:?}; PFLEX_LOG=debug shows why"),
+            )),
+        }
+    }
+}
+
+/// What a client and its volumes share.
+#[derive(Clone, Debug)]
+pub(crate) struct Shared {
+    pub(crate) driver: Arc<Driver>,
+    /// Why the control thread has ended.
+    ended: Arc<OnceLock<Error>>,
+}
+
+impl Shared {
+    pub(crate) fn check_running(&self) -> Result<(), Error> {
+        self.ended.get().map_or(Ok(()), |why| Err(why.clone()))
+    }
+}
+
+/// Owns the control thread.
+#[derive(Debug)]
+struct Control {
+    shared: Shared,
+    shutdown: Shutdown,
+    thread: Option<JoinHandle<()>>,
+    _slot: ProcessSlot,
+}
+
+impl Control {
+    /// The last flush runs on the standby thread meanwhile.
+    fn stop(&mut self) {
+        self.shutdown.cancel();
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}
+
+impl Drop for Control {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// The right to be the one client of this process.
+#[derive(Debug)]
+struct ProcessSlot;
+
+static SLOT_TAKEN: AtomicBool = AtomicBool::new(false);
+
+impl ProcessSlot {
+    fn take() -> Result<Self, Error> {
+        if SLOT_TAKEN.swap(true, Ordering::Acquire) {
+            return Err(Error::new(libc::EBUSY, "this process is connected already; share that client"));
+        }
+        Ok(Self)
+    }
+}
+
+impl Drop for ProcessSlot {
+    fn drop(&mut self) {
+        SLOT_TAKEN.store(false, Ordering::Release);
+    }
+}
+
+fn prepare_process(config: &Config) -> Result<(), Error> {
+    // Standard error and the OTEL_ variables are the application's, unless it asks.
+    if std::env::var_os("PFLEX_LOG").is_some() {
+        // It runs to the end of the process, because a logger can be installed only once.
+        static TELEMETRY: Once = Once::new();
+        TELEMETRY.call_once(|| std::mem::forget(telemetry::start("pflex-sdc")));
+    }
+    match &config.tls {
+        Some(tls) => tls.assume("sdc").map_err(|error| Error::caused(libc::EINVAL, &error))?,
+        None => identity::forget(),
+    }
+    static FIRST_CHOICE: OnceLock<data::DataPlane> = OnceLock::new();
+    if *FIRST_CHOICE.get_or_init(|| config.data_plane) != config.data_plane {
+        return Err(Error::invalid("`data_plane` must stay as it was when this process first connected"));
+    }
+    data::choose(config.data_plane);
+    // glibc keeps freed memory up to twice the largest block freed so far (mallopt(3), the dynamic mmap threshold). Without
+    // this it gives the buffers of large requests back to the kernel, and the next ones fault their pages in again.
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(16 << 20)));
+    Ok(())
+}
+
+/// Returns why the SDC has ended.
+fn run_control(Config { sdc, tls, .. }: Config, embedding: Embedding, shutdown: Shutdown) -> Error {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return Error::io("start the control thread", &error),
+    };
+    let outcome = runtime.block_on(async {
+        pflex_credentials::maintain("sdc", sdc.name.clone(), sdc.mdm.clone(), Some(&sdc.data_dir), tls.as_ref());
+        daemon::run_embedded(sdc, embedding, shutdown).await
+    });
+    runtime.shutdown_timeout(LAST_WORK);
+    outcome.map_or_else(Error::from, |()| Error::new(libc::ESHUTDOWN, "the client has ended"))
+}

@@ -1,0 +1,92 @@
+//! Reads the configuration file of an SDC, as joining or a person wrote it, for use inside an application.
+//!
+//! The daemon's overrides by environment variables do not apply: the environment is the application's.
+
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::Path,
+};
+
+use pflex_common::net::data::DataPlane;
+use pflex_credentials::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, Tls, TlsKeys};
+use pflex_sdc::daemon::{ConfigFile, SdcConfig};
+use toml::{Table, Value};
+
+use crate::Error;
+
+/// Far more than any configuration has. A disk that is named by mistake is not read to its end.
+const MAX_BYTES: u64 = 1 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Config {
+    pub(crate) sdc: SdcConfig,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) data_plane: DataPlane,
+}
+
+impl Config {
+    pub(crate) fn read(path: &Path) -> Result<Self, Error> {
+        let what = format!("configuration {}", path.display());
+        let text = File::open(path).and_then(|file| io::read_to_string(file.take(MAX_BYTES)));
+        let text = text.map_err(|error| Error::io(&format!("read {what}"), &error))?;
+        Self::parse(&text).map_err(|why| Error::invalid(format!("{what}: {}", why.trim().replace('\n', " "))))
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        // Without the line's text: the file may be a key that was named by mistake.
+        let mut table = text.parse::<Table>().map_err(|error| {
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            format!("line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, error.message())
+        })?;
+        if !table.contains_key("name") {
+            return Err("`name` is missing; each application needs an SDC name of its own".to_owned());
+        }
+        table.remove("pid_file");
+        let mut take = |key| match table.remove(key) {
+            None => Ok(None),
+            Some(Value::String(text)) => Ok(Some(text)),
+            Some(_) => Err(format!("`{key}` is not a text; write it in quotes")),
+        };
+        let keys =
+            TlsKeys { certificates: take(TLS_CERTIFICATES)?, mode: take(TLS_MODE)?, data_plane: take(DATA_PLANE)? };
+        let file = table.try_into::<ConfigFile>().map_err(|error| error.to_string())?;
+        let sdc = file.embedded().validate().map_err(|error| error.to_string())?;
+        let (tls, data_plane) = keys.resolve(Some(&sdc.data_dir))?;
+        // They are written while the application runs, which may change its directory.
+        if sdc.data_dir.is_relative() || tls.as_ref().is_some_and(|tls| tls.dir.is_relative()) {
+            return Err(format!("`data_dir` and `{TLS_CERTIFICATES}` must begin with `/`"));
+        }
+        Ok(Self { sdc, tls, data_plane })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEAST: &str = "name = 'app'\nmdm = ['127.0.0.1:1']\ndata_dir = '/nonexistent'\n";
+
+    #[test]
+    fn the_default_ports_are_left_to_the_daemon_and_others_are_kept() {
+        let text = format!("{LEAST}control = 'host:8003'\nmanagement = 'host:9004'\npid_file = '/x'");
+        let config = Config::parse(&text).unwrap().sdc;
+        assert_eq!(config.control.listen.to_string(), "host:0");
+        assert_eq!(config.management.listen.to_string(), "host:9004");
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (text, named) in [
+            (format!("{LEAST}= ="), "line 4"),
+            (format!("{LEAST}mdms = 1"), "mdms"),
+            (format!("{LEAST}data_plane = 'tls'"), TLS_CERTIFICATES),
+            (LEAST.replace("'/", "'~/"), "`data_dir`"),
+            // The default would take the place of the daemon of that name.
+            (LEAST.replace("name = 'app'", ""), "`name`"),
+        ] {
+            let why = Config::parse(&text).unwrap_err();
+            assert!(why.contains(named), "{why}");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Failures as C programs expect them: an errno for the program and a text for people. `include/pflex.h` promises the numbers.
+
+use std::{io, iter};
+
+use pflex_common::net::ListenError;
+use pflex_sdc::{
+    block::{IoError, OpenError},
+    daemon::{SdcError, StateError},
+};
+
+/// Why a call or a request failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Error {
+    errno: i32,
+    text: String,
+}
+
+impl Error {
+    /// The error number, positive.
+    pub const fn errno(&self) -> i32 {
+        self.errno
+    }
+
+    pub(crate) fn new(errno: i32, text: impl Into<String>) -> Self {
+        Self { errno, text: text.into() }
+    }
+
+    pub(crate) fn invalid(text: impl Into<String>) -> Self {
+        Self::new(libc::EINVAL, text)
+    }
+
+    pub(crate) fn io(what: &str, error: &io::Error) -> Self {
+        Self::new(error.raw_os_error().unwrap_or(libc::EINVAL), format!("cannot {what}: {error}"))
+    }
+
+    pub(crate) fn panicked() -> Self {
+        Self::new(libc::EIO, "internal error in libpflex; standard error has the details")
+    }
+
+    /// With the texts of all causes.
+    pub(crate) fn caused(errno: i32, error: &dyn std::error::Error) -> Self {
+        let texts: Vec<_> = iter::successors(Some(error), |&error| error.source()).map(ToString::to_string).collect();
+        Self::new(errno, texts.join(": "))
+    }
+}
+
+impl From<IoError> for Error {
+    fn from(error: IoError) -> Self {
+        let errno = match error {
+            IoError::ReadOnly => libc::EROFS,
+            IoError::NotAllowed(_) => libc::EPERM,
+            IoError::Invalid(_) => libc::EINVAL,
+            IoError::NoSpace => libc::ENOSPC,
+            IoError::NotSupported(_) => libc::EOPNOTSUPP,
+            IoError::ShuttingDown | IoError::Unmapped(_) => libc::ESHUTDOWN,
+            IoError::LostMemory(_) | IoError::Failed(_) => libc::EIO,
+        };
+        Self::caused(errno, &error)
+    }
+}
+
+impl From<OpenError> for Error {
+    fn from(error: OpenError) -> Self {
+        match &error {
+            OpenError::Unknown { name } => {
+                Self::new(libc::ENOENT, format!("no volume {name:?} is mapped to this client; see `pflex volume map`"))
+            }
+            OpenError::NoSnapshot { .. } => Self::caused(libc::ENOENT, &error),
+            OpenError::Refused { name, reason } => Self::new(libc::EACCES, format!("cannot open {name:?}: {reason}")),
+            OpenError::ShuttingDown => Self::caused(libc::ESHUTDOWN, &error),
+        }
+    }
+}
+
+impl From<SdcError> for Error {
+    fn from(error: SdcError) -> Self {
+        let errno = match &error {
+            SdcError::State(StateError::InUse(_)) => libc::EBUSY,
+            SdcError::Listen(ListenError::Taken { .. }) => libc::EADDRINUSE,
+            SdcError::State(_) | SdcError::Listen(_) | SdcError::Socket { .. } | SdcError::Threads(_) => libc::EIO,
+            SdcError::Tls(_) | SdcError::VolumeKey(_) | SdcError::OtherCluster { .. } => libc::EINVAL,
+            SdcError::Refused { .. } => libc::EACCES,
+            SdcError::Superseded { name, why } => {
+                return Self::new(libc::ESHUTDOWN, format!("SDC {name} runs elsewhere now: {why}"));
+            }
+        };
+        Self::caused(errno, &error)
+    }
+}

@@ -1,0 +1,88 @@
+//! One request of an application: its checks, and how the engine carries it out.
+
+use bytes::Bytes;
+use pflex_proto::ids::ByteOffset;
+use pflex_sdc::block::{BlockBackend, ByteRange, Durability, ExportInfo, Payload, ZeroOptions};
+
+use crate::Error;
+
+/// Bytes of one read or write: `PFLEX_MAX_LENGTH`, and the most that the engine sends at once.
+pub const MAX_LENGTH: u64 = 32 << 20;
+
+/// What can be asked of a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Read a range.
+    Read(ByteRange),
+    /// Write bytes at an offset.
+    Write(ByteOffset, Bytes, Durability),
+    /// Make completed changes durable.
+    Flush,
+    /// Free the whole blocks of a range.
+    Trim(ByteRange, Durability),
+    /// Make a range read as zeros.
+    WriteZeroes(ByteRange, ZeroOptions),
+}
+
+impl Request {
+    /// Bytes that it holds in memory.
+    pub(crate) const fn data_bytes(&self) -> u64 {
+        match self {
+            Self::Read(range) => range.length.0,
+            Self::Write(_, data, _) => data.len() as u64,
+            Self::Flush | Self::Trim(..) | Self::WriteZeroes(..) => 0,
+        }
+    }
+
+    /// The engine relies on these checks.
+    pub(crate) fn check(&self, info: &ExportInfo) -> Result<(), Error> {
+        let Some(range) = self.range() else { return Ok(()) };
+        let (name, size, offset, length) = (&info.name, info.size.0, range.offset.0, range.length.0);
+        if info.read_only && !matches!(self, Self::Read(_)) {
+            return Err(Error::new(libc::EROFS, format!("{name} is mapped read-only")));
+        }
+        if offset.checked_add(length).is_none_or(|end| end > size) {
+            return Err(Error::invalid(format!("{length} bytes at {offset} reach beyond the {size} bytes of {name}")));
+        }
+        let alignment = u64::from(info.minimum_block);
+        if !offset.is_multiple_of(alignment) || !length.is_multiple_of(alignment) {
+            return Err(Error::invalid(format!("offsets and lengths on {name} must be multiples of {alignment}")));
+        }
+        check_length(self.data_bytes()).map(drop)
+    }
+
+    /// The payload of a read has exactly the length that was asked for; any other is empty.
+    pub(crate) async fn execute(self, backend: &impl BlockBackend) -> Result<Payload, Error> {
+        if self.range().is_some_and(|range| range.length.0 == 0) {
+            return Ok(Payload::default());
+        }
+        match self {
+            Self::Read(range) => {
+                let payload = backend.read(range).await?;
+                assert_eq!(payload.len() as u64, range.length.0, "a read has the length of its range");
+                return Ok(payload);
+            }
+            Self::Write(offset, data, durability) => backend.write(offset, data, durability).await?,
+            // Boxed, so that the future of every read and write is not as large as these.
+            Self::Flush => Box::pin(backend.flush()).await?,
+            Self::Trim(range, durability) => Box::pin(backend.trim(range, durability)).await?,
+            Self::WriteZeroes(range, options) => Box::pin(backend.write_zeroes(range, options)).await?,
+        }
+        Ok(Payload::default())
+    }
+
+    const fn range(&self) -> Option<ByteRange> {
+        match self {
+            Self::Read(range) | Self::Trim(range, _) | Self::WriteZeroes(range, _) => Some(*range),
+            Self::Write(offset, data, _) => Some(ByteRange::new(offset.0, data.len() as u64)),
+            Self::Flush => None,
+        }
+    }
+}
+
+pub(crate) fn check_length(length: u64) -> Result<usize, Error> {
+    if length > MAX_LENGTH {
+        return Err(Error::invalid(format!("a read or write has at most {MAX_LENGTH} bytes, not {length}")));
+    }
+    Ok(length as usize)
+}

@@ -1,0 +1,12 @@
+//! The TLS credentials of a process that belongs to a cluster, shared by the daemons and the client library.
+//!
+//! [`Tls`] is what the configuration says, [`Certificates`] are the files and their renewal, and [`maintain`] keeps both up to date
+//! while the process runs.
+
+mod certificates;
+mod following;
+mod tls;
+
+pub use certificates::{CertificateError, Certificates, DUE as RENEWAL_DUE};
+pub use following::maintain;
+pub use tls::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, Tls, TlsKeys};

@@ -1,0 +1,80 @@
+//! The configuration keys for TLS inside the cluster, which every kind of process has, and what they resolve to.
+
+use std::path::{Path, PathBuf};
+
+use pflex_common::{
+    net::{data::DataPlane, identity::Encryption},
+    tls::TlsError,
+};
+
+use crate::Certificates;
+
+/// The key that names the directory with this process's certificates.
+pub const TLS_CERTIFICATES: &str = "tls_certificates";
+/// The key that says how far the cluster is with its encryption.
+pub const TLS_MODE: &str = "tls_mode";
+/// The key that says whether data is encrypted between hosts.
+pub const DATA_PLANE: &str = "data_plane";
+
+/// The keys as they are written.
+#[derive(Debug)]
+pub struct TlsKeys {
+    /// [`TLS_CERTIFICATES`].
+    pub certificates: Option<String>,
+    /// [`TLS_MODE`].
+    pub mode: Option<String>,
+    /// [`DATA_PLANE`].
+    pub data_plane: Option<String>,
+}
+
+impl TlsKeys {
+    /// Checks them. Without a [`Tls`] the process speaks plain text.
+    ///
+    /// # Errors
+    /// What is wrong, with the name of the key.
+    pub fn resolve(self, data_dir: Option<&Path>) -> Result<(Option<Tls>, DataPlane), String> {
+        let mode = self.mode.map(|mode| mode.parse::<Encryption>()).transpose();
+        let mode = mode.map_err(|error| format!("`{TLS_MODE}`: {error}"))?;
+        let plane = self.data_plane.map(|plane| plane.parse::<DataPlane>()).transpose();
+        let plane = plane.map_err(|error| format!("`{DATA_PLANE}`: {error}"))?.unwrap_or_default();
+        let tls = match (self.certificates, mode) {
+            (None, Some(_)) => return Err(format!("`{TLS_MODE}` is of no use without `{TLS_CERTIFICATES}`")),
+            (Some(dir), mode) => {
+                Some(Tls { dir: dir.into(), encryption: mode.unwrap_or(Encryption::Require), configured: true })
+            }
+            (None, None) => data_dir.map_or(Ok(None), Tls::taken)?,
+        };
+        if matches!(plane, DataPlane::Tls | DataPlane::Integrity) && tls.is_none() {
+            return Err(format!("this `{DATA_PLANE}` needs `{TLS_CERTIFICATES}`"));
+        }
+        Ok((tls, plane))
+    }
+}
+
+/// Certificates, and what they are for.
+#[derive(Debug)]
+pub struct Tls {
+    /// Where they are.
+    pub dir: PathBuf,
+    /// How far they are used.
+    pub encryption: Encryption,
+    /// The configuration names them. If not, the process got them while it ran.
+    pub configured: bool,
+}
+
+impl Tls {
+    /// Has this process, of a `kind` such as `sdc`, use them from now on.
+    ///
+    /// # Errors
+    /// When a file is missing or wrong.
+    pub fn assume(&self, kind: &str) -> Result<(), TlsError> {
+        Certificates::at(self.dir.clone()).assume(Some(self.encryption), !self.configured && kind == "mgmt")
+    }
+
+    /// What the process got while it ran, by `pflex cluster secure`.
+    fn taken(data_dir: &Path) -> Result<Option<Self>, String> {
+        let certificates = Certificates::in_data_dir(data_dir);
+        let tls = |encryption| Self { dir: certificates.dir().to_owned(), encryption, configured: false };
+        Ok(certificates.taken()?.map(tls))
+    }
+}

@@ -1,0 +1,46 @@
+//! `pflex-ublk --config FILE VOLUME`: one volume as a block device, until SIGTERM or SIGINT.
+
+use std::{fs::File, io, path::PathBuf, process::ExitCode, sync::Arc};
+
+use anyhow::Context as _;
+use clap::Parser;
+use pflex::{Client, Request};
+use pflex_common::{shutdown, telemetry};
+
+const CONTROL_DEVICE: &str = "/dev/ublk-control";
+
+/// Attach a volume as /dev/ublkbN and print that path. Experimental: it has never run against a ublk driver.
+#[derive(Parser)]
+#[command(version, after_help = "Example:\n  pflex-ublk --config /srv/app/sdc.toml db")]
+struct Args {
+    /// The configuration of a storage client that no other process uses.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// A volume that is mapped to that client.
+    volume: String,
+}
+
+fn main() -> ExitCode {
+    let Err(error) = run(&Args::parse()) else { return ExitCode::SUCCESS };
+    eprintln!("error: {error:#}");
+    ExitCode::FAILURE
+}
+
+fn run(args: &Args) -> anyhow::Result<()> {
+    // First of all, because registering would fence another process of this client.
+    match File::options().read(true).write(true).open(CONTROL_DEVICE) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => anyhow::bail!(
+            "{CONTROL_DEVICE} is missing; run `modprobe ublk_drv` (Linux 6.0 or newer with CONFIG_BLK_DEV_UBLK), or use NBD"
+        ),
+        opened => drop(opened.with_context(|| format!("cannot open {CONTROL_DEVICE}, which needs root"))?),
+    }
+    // An allocation of ours must never wait for writeback to our own device. Later threads inherit this.
+    rustix::process::configure_io_flusher_behavior(true).context("PR_SET_IO_FLUSHER needs CAP_SYS_RESOURCE")?;
+    // With that variable the library starts the log itself.
+    let _telemetry = std::env::var_os("PFLEX_LOG").is_none().then(|| telemetry::start("pflex-sdc"));
+    let client = Client::start(&args.config)?.wait(None)?;
+    let volume = Arc::new(client.open(&args.volume)?);
+    let shutdown = volume.block_on(async { shutdown::on_signal() }).context("cannot catch signals")?;
+    pflex_ublk::device::run(Arc::clone(&volume), shutdown).context("cannot add the ublk device")?;
+    volume.execute(Request::Flush).map(drop).context("the last flush failed")
+}

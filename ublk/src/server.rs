@@ -1,0 +1,83 @@
+//! The loop of one ublk queue.
+//!
+//! One thread fetches requests, runs the IO engine and commits results: the driver accepts a commit only from the thread that
+//! fetched the tag. Each request is committed exactly once, and the thread never sleeps on a commit that the kernel has not seen.
+
+use std::{io, os::fd::AsRawFd};
+
+use bytes::BufMut as _;
+use pflex::{Completion, Volume};
+use tokio::io::{Interest, unix::AsyncFd};
+
+use crate::Descriptor;
+
+/// The slot of a request in its queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Tag(pub u16);
+
+/// A request that the library is working on.
+#[derive(Debug)]
+pub struct Pending {
+    tag: Tag,
+    /// What is committed if it succeeds.
+    success: i32,
+}
+
+/// The kernel's side of a queue. Its file descriptor is open for as long as it lives, and becomes readable when there is news.
+pub trait KernelQueue: AsRawFd {
+    /// Hands over the commits and takes all new requests, without sleeping. `None`: the device has stopped.
+    fn exchange(&mut self) -> io::Result<Option<Vec<(Tag, Descriptor)>>>;
+
+    /// The data buffer of a tag, which is ours from its request to its commit.
+    fn buffer(&mut self, tag: Tag) -> &mut [u8];
+
+    /// Queues the result of a request: a length or a negative errno.
+    fn commit(&mut self, tag: Tag, result: i32) -> io::Result<()>;
+}
+
+/// Serves a queue until its device stops.
+///
+/// # Errors
+/// When the queue itself fails. A request that fails is committed with its errno.
+pub fn serve(queue: &mut impl KernelQueue, volume: &Volume<Pending>) -> io::Result<()> {
+    #[expect(
+        deprecated,
+        reason = "its unsafe successor asks that the descriptor stays open, and `queue` outlives `news`"
+    )]
+    let news = volume.block_on(async { AsyncFd::with_interest(queue.as_raw_fd(), Interest::READABLE) })?;
+    while let Some(requests) = queue.exchange()? {
+        let mut has_commits = false;
+        for (tag, descriptor) in requests {
+            let submit = |(request, success)| volume.submit(request, Pending { tag, success }).map_err(logged_errno);
+            if let Err(errno) = descriptor.translate(queue.buffer(tag)).and_then(submit) {
+                queue.commit(tag, -errno)?;
+                has_commits = true;
+            }
+        }
+        if has_commits {
+            continue;
+        }
+        let completions = volume.block_on(async {
+            tokio::select! {
+                biased;
+                completions = volume.completions(1, usize::MAX) => io::Result::Ok(completions),
+                ready = news.readable() => {
+                    // Before the next exchange, so that what comes after that wakes us again.
+                    ready?.clear_ready();
+                    Ok(Vec::new())
+                }
+            }
+        })?;
+        for Completion { tag: Pending { tag, success }, outcome, .. } in completions {
+            let mut buffer = queue.buffer(tag);
+            let filled = outcome.map(|payload| payload.pieces().for_each(|piece| buffer.put_slice(&piece)));
+            queue.commit(tag, filled.map_or_else(|error| -logged_errno(error), |()| success))?;
+        }
+    }
+    Ok(())
+}
+
+fn logged_errno(error: pflex::Error) -> i32 {
+    tracing::warn!(%error, "request failed");
+    error.errno()
+}
