@@ -17,6 +17,7 @@ pub mod state;
 #[cfg(test)]
 mod testing;
 pub mod upkeep;
+pub mod watch;
 
 /// The types `build.rs` generates from this crate's own `.proto` files.
 pub mod pb {

@@ -116,7 +116,7 @@ fn raft(readings: &mut Readings<'_>, group: &RaftGroup, leads: bool) {
     let last = status.last_log.unwrap_or(0);
     readings.put(&TERM, [], status.term as f64);
     readings.put(&LEADING, [], i64::from(leads));
-    readings.put(&LEADER_CHANGES, [], group.leader().borrow().leaderships);
+    readings.put(&LEADER_CHANGES, [], group.leader().get().leaderships);
     readings.put(&SILENCE, [], group.silence().as_secs_f64());
     readings.put(&LOG_LAST, [], last as f64);
     readings.put(&LOG_APPLIED, [], status.applied.map_or(0, |applied| applied.index) as f64);

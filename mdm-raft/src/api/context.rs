@@ -144,7 +144,7 @@ impl Api {
 
     /// What this member has heard of components, if it leads.
     pub(crate) fn heard(&self) -> Heard<'_> {
-        let leading = self.0.group.leader().borrow().leading;
+        let leading = self.0.group.leader().get().leading;
         Heard { reports: &self.0.reports, liveness: &self.0.liveness, now: self.log_time(), leading }
     }
 
@@ -194,7 +194,7 @@ impl Api {
     /// sent, which only commands that are idempotent or compare-and-set may be.
     pub(crate) async fn propose(&self, request: Option<RequestId>, body: Body) -> Result<(Revision, Answer), Status> {
         self.owns_session(request)?;
-        if body.since() > FIRST_VERSION && self.0.group.leader().borrow().leading {
+        if body.since() > FIRST_VERSION && self.0.group.leader().get().leading {
             self.everyone_applies(body.since()).await?;
         }
         if let Some(note) = self.unnoted_layer_support(&body) {
@@ -274,7 +274,7 @@ impl Api {
     }
 
     pub(crate) fn not_leader(&self) -> Status {
-        let view = self.0.group.leader().borrow().clone();
+        let view = self.0.group.leader().get();
         let (id, address) = view.leader.filter(|_| !view.leading).map(|l| (l.id, l.api_address)).unzip();
         status::not_leader(&LeaderHint { id, address, term: view.term })
     }

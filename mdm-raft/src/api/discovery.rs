@@ -32,7 +32,7 @@ impl Discovery for Api {
         self.is_not_older(request.cluster_generation)?;
         self.registers_as_itself(request.kind(), &request.name)?;
         if let Some(addresses) = request.addresses.as_ref().filter(|_| request.kind() == ComponentKind::Sds) {
-            let mdms = self.group().members().borrow().apis.clone();
+            let mdms = self.group().members().get().apis;
             if let Some(why) = (Caller { ends, mdms: &mdms }).refuses(&request.name, &addresses.data) {
                 return Err(status::status(Reason::Invalid, why));
             }

@@ -144,12 +144,9 @@ async fn follow(
 ) -> Result<(), Status> {
     let mut leader = api.group().leader();
     loop {
-        // What `wait_for` returns is a read lock, which `select!` would hold through its arm. `not_leader` takes that lock again, and
-        // a writer that came in between would stop both for ever.
-        let deposed = async { drop(leader.wait_for(|view| !view.leading || view.term != term).await) };
         let beat = tokio::select! {
             () = api.shutdown().cancelled() => return Ok(()),
-            () = deposed => return Err(api.not_leader()),
+            _ = leader.wait_for(|view| !view.leading || view.term != term) => return Err(api.not_leader()),
             beat = beats.message() => match beat {
                 Ok(Some(beat)) => beat,
                 Ok(None) | Err(_) => return Ok(()),

@@ -92,6 +92,6 @@ async fn member(group: &RaftGroup, client: &MdmClient) {
     while group.standing() != Standing::Member {
         tokio::time::sleep(RETRY).await;
     }
-    let members = group.members().borrow().clone();
+    let members = group.members().get();
     client.learn_members(members.as_of, members.apis.iter().filter_map(|api| api.parse().ok()).collect()).await;
 }

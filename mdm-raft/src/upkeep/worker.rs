@@ -47,8 +47,7 @@ const PROBE: Duration = Duration::from_millis(500);
 pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, reports: Reports, shutdown: Shutdown) {
     let work = async {
         let mut leader = group.leader();
-        while leader.wait_for(|view| view.leading).await.is_ok() {
-            let term = leader.borrow_and_update().term;
+        while let Ok(term) = leader.wait_for(|view| view.leading).await.map(|view| view.term) {
             liveness.reset();
             reports.reset();
             let worker = Worker {

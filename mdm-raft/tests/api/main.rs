@@ -1,6 +1,7 @@
 //! Three members in this process, and everything through their real client ports.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::disallowed_methods, reason = "the channels that are read here belong to simulated clients")]
 
 mod backup;
 mod bad_input;

@@ -25,6 +25,7 @@ use crate::{
     api::convert,
     raft::{RaftGroup, group::Committed},
     state::MapEvent,
+    watch::Watched,
 };
 
 /// Updates kept for watchers that come back: a reconnect takes seconds, a busy cluster makes some hundred in that time.
@@ -188,7 +189,7 @@ impl MapFeed {
     /// Returns when a tree has changed after this revision. A cut waits until the servers know that (L2), and so may IO (L15).
     pub(super) async fn urgent_after(&self, revision: Revision) {
         // The sender lives as long as this feed.
-        drop(self.0.urgent.subscribe().wait_for(|urgent| *urgent > revision).await);
+        drop(Watched::from(self.0.urgent.subscribe()).wait_for(|urgent| *urgent > revision).await);
     }
 
     /// How many watch here.

@@ -7,10 +7,7 @@ use pflex_proto::{
     pb::{HistoryPoint, WatchProgress, watch_reply::Event},
     status,
 };
-use tokio::{
-    sync::{OwnedSemaphorePermit, watch},
-    time::Instant,
-};
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tonic::Status;
 
 use super::{
@@ -18,7 +15,7 @@ use super::{
     feed::encode,
     reply::{IN_FLIGHT, Reply, Sender},
 };
-use crate::{api::Api, raft::group::Members, state::State};
+use crate::{api::Api, raft::group::Members, state::State, watch::Watched};
 
 /// So that a client notices a dead connection, and knows the map is fresh when nothing changes.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
@@ -91,7 +88,7 @@ impl Watcher {
                 }
                 () = shutdown.cancelled() => {
                     // Whoever ends for good says who is left.
-                    drop(self.sender.queue.try_send(self.progress(&members.borrow_and_update().clone())));
+                    drop(self.sender.queue.try_send(self.progress(&members.get_and_update())));
                     let what = "this MDM is shutting down; go on with another one";
                     return Err(Some(Status::unavailable(what)));
                 }
@@ -106,11 +103,11 @@ impl Watcher {
         }
     }
 
-    async fn list(&mut self, members: &watch::Receiver<Members>) -> Result<(), End> {
+    async fn list(&mut self, members: &Watched<Members>) -> Result<(), End> {
         // Taken by reference from a clone: the permit outlives the borrow of `self` below.
         let feed = self.api.feed().clone();
         // Who hears nothing for some seconds goes elsewhere and queues there again, and so would thousands.
-        let tell = || self.send(self.progress(&members.borrow()));
+        let tell = || self.send(self.progress(&members.get()));
         let listing = telling_meanwhile(PROGRESS_EVERY, feed.take_listing(), tell).await?;
         let _listing = listing.ok_or(None)?;
         let full = feed.full(self.api.group()).await;
@@ -137,8 +134,8 @@ impl Watcher {
         Ok(())
     }
 
-    async fn tell_members(&self, members: &mut watch::Receiver<Members>) -> Result<(), End> {
-        let now = members.borrow_and_update().clone();
+    async fn tell_members(&self, members: &mut Watched<Members>) -> Result<(), End> {
+        let now = members.get_and_update();
         self.send(self.progress(&now)).await
     }
 

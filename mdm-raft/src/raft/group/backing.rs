@@ -4,11 +4,14 @@
 //! elected somebody else, and it would go on telling servers that they are alive and what time it is. So a member leads, for
 //! everybody but openraft, only while a quorum answers it.
 
-use openraft::{Instant as _, Raft, async_runtime::watch::WatchReceiver as _, vote::RaftLeaderId as _};
+use openraft::{Instant as _, Raft, vote::RaftLeaderId as _};
 use pflex_common::clock::LEADS_UNANSWERED;
 
 use super::Group;
-use crate::raft::{state_store::StateStore, types::TypeConfig};
+use crate::{
+    raft::{state_store::StateStore, types::TypeConfig},
+    watch::pick,
+};
 
 /// What openraft's leader has behind it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,21 +29,19 @@ pub(super) enum Backing {
 
 impl Backing {
     pub(super) fn of(raft: &Raft<TypeConfig, StateStore>) -> Self {
-        // In this order: the answers are those of this leadership or of none. Nothing is borrowed for longer than a statement.
-        let (leads, term, alone) = {
-            let servers = raft.server_metrics();
-            let seen = servers.borrow_watched();
+        // In this order: the answers are those of this leadership or of none.
+        let (leads, term, alone) = pick(&raft.server_metrics(), |seen| {
             let voters = seen.membership_config.membership().get_joint_config();
             let alone = voters.iter().all(|voters| voters.iter().eq([&seen.id]));
             (seen.state.is_leader(), seen.vote.leader_id().term(), alone)
-        };
+        });
         if !leads {
             return Self::Follows;
         }
         if alone {
             return Self::Answered { term, left: LEADS_UNANSWERED };
         }
-        let answered = raft.data_metrics().borrow_watched().last_quorum_acked.map(|sent| sent.elapsed());
+        let answered = pick(&raft.data_metrics(), |seen| seen.last_quorum_acked).map(|sent| sent.elapsed());
         match answered.map(|ago| LEADS_UNANSWERED.saturating_sub(ago)) {
             None => Self::Elected { term },
             Some(left) if left.is_zero() => Self::Deserted { term },

@@ -5,17 +5,19 @@ use std::time::{Duration, Instant};
 
 use openraft::{
     Raft, RaftMetrics,
-    async_runtime::watch::WatchReceiver as _,
     network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _},
     raft::VoteRequest,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::backing::Backing;
-use crate::raft::{
-    network::{PeerFactory, returning::Returning, standing::Told},
-    state_store::{SharedState, StateStore},
-    types::TypeConfig,
+use crate::{
+    raft::{
+        network::{PeerFactory, returning::Returning, standing::Told},
+        state_store::{SharedState, StateStore},
+        types::TypeConfig,
+    },
+    watch::pick,
 };
 
 /// Between two looks at a member that returns.
@@ -52,7 +54,7 @@ impl Elections {
         let mut told = self.told.watch();
         let mut removed = false;
         loop {
-            let removed_at = *told.borrow_and_update();
+            let removed_at = told.get_and_update();
             match removed_at {
                 Some(at) if !removed => tracing::warn!(
                     "this MDM was removed from the cluster (log entry {}); it asks for no votes any more and can be stopped",
@@ -84,7 +86,7 @@ impl Elections {
         if self.returning.is_over() {
             return false;
         }
-        let (now, seen) = (Instant::now(), self.raft.metrics().borrow_watched().clone());
+        let (now, seen) = (Instant::now(), pick(&self.raft.metrics(), Clone::clone));
         let applied = seen.last_applied.as_ref().map(|last| last.index);
         if self.returning.is_whole(applied) || matches!(Backing::of(&self.raft), Backing::Answered { .. }) {
             self.returning.end();

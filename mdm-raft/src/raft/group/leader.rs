@@ -6,7 +6,10 @@ use tokio::{runtime::Handle, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 use super::backing::Backing;
-use crate::raft::{fatal::FatalHook, state_store::StateStore, types::TypeConfig};
+use crate::{
+    raft::{fatal::FatalHook, state_store::StateStore, types::TypeConfig},
+    watch::{Watched, pick},
+};
 
 type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 
@@ -48,23 +51,22 @@ pub(super) fn watch(
     runtime: &Handle,
     stop: CancellationToken,
     fatal: FatalHook,
-) -> (watch::Receiver<LeaderView>, watch::Receiver<Members>) {
+) -> (Watched<LeaderView>, Watched<Members>) {
     let mut metrics = raft.server_metrics();
     let (mut answers, all) = (raft.data_metrics(), raft.metrics());
     let raft = raft.clone();
     let (sender, receiver) = watch::channel(LeaderView::default());
-    let (members, members_receiver) = watch::channel(members_of(&metrics.borrow_watched().membership_config.clone()));
+    let (members, members_receiver) = watch::channel(pick(&metrics, |seen| members_of(&seen.membership_config)));
     runtime.spawn(async move {
         let (mut last_led_term, mut leaderships) = (None, 0);
         loop {
-            let seen = metrics.borrow_and_update().clone();
+            let seen = pick(&metrics, Clone::clone);
             let known = members_of(&seen.membership_config);
             members.send_if_modified(|current| {
                 let changed = *current != known;
                 *current = known;
                 changed
             });
-            answers.borrow_and_update();
             let backing = Backing::of(&raft);
             let leading = matches!(backing, Backing::Answered { .. });
             let leader = seen.current_leader.filter(|id| *id != seen.id || leading).and_then(|id| {
@@ -96,7 +98,7 @@ pub(super) fn watch(
             if changed.is_err() {
                 // Raft ended: nobody leads here any more.
                 sender.send_modify(|current| *current = LeaderView { leader: None, leading: false, ..*current });
-                let end = all.borrow_watched().running_state.clone();
+                let end = pick(&all, |seen| seen.running_state.clone());
                 if !stop.is_cancelled() {
                     fatal.call(&format!("raft ended: {}", end.err().map_or("no reason".into(), |end| end.to_string())));
                 }
@@ -104,7 +106,7 @@ pub(super) fn watch(
             }
         }
     });
-    (receiver, members_receiver)
+    (receiver.into(), members_receiver.into())
 }
 
 fn members_of(stored: &StoredMembership) -> Members {

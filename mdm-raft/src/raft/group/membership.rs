@@ -16,7 +16,10 @@ use openraft::{
 use pflex_proto::ids::MdmId;
 
 use super::{Group, LeaderInfo};
-use crate::raft::types::{LogId, MdmNode, TypeConfig};
+use crate::{
+    raft::types::{LogId, MdmNode, TypeConfig},
+    watch::pick,
+};
 
 /// Two entries through a quorum; without one the caller should know soon.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -215,8 +218,7 @@ impl Group {
 
     /// How this member does.
     pub fn status(&self) -> GroupStatus {
-        // Copied in one statement: openraft's core waits for whoever borrows.
-        let seen = self.0.raft.metrics().borrow_watched().clone();
+        let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config.membership();
         GroupStatus {
             id: seen.id,
@@ -239,7 +241,7 @@ impl Group {
     /// majority. What it has applied may be as old.
     pub fn silence(&self) -> Duration {
         let now = Instant::now();
-        let seen = self.0.raft.metrics().borrow_watched().clone();
+        let seen = pick(&self.0.raft.metrics(), Clone::clone);
         if seen.state.is_leader() {
             let voters = seen.membership_config.membership().get_joint_config();
             if voters.iter().all(|voters| voters.iter().eq([&seen.id])) {
@@ -254,7 +256,7 @@ impl Group {
 
     /// On the leader: how long ago each of the others answered it; none if it never did since this one leads.
     pub fn silence_of_others(&self) -> BTreeMap<MdmId, Option<Duration>> {
-        let seen = self.0.raft.metrics().borrow_watched().clone();
+        let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let others = seen.heartbeat.unwrap_or_default().into_iter().filter(|(id, _)| *id != seen.id);
         others.map(|(id, answered)| (id, answered.map(|answered| answered.elapsed()))).collect()
     }

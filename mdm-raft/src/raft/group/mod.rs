@@ -27,7 +27,7 @@ use std::{
 use openraft::Raft;
 use tokio::{
     runtime::Runtime,
-    sync::{Semaphore, broadcast, watch},
+    sync::{Semaphore, broadcast},
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
@@ -54,7 +54,10 @@ use super::{
     steps::{StepTimes, Steps},
     types::{MdmNode, TypeConfig, log_id},
 };
-use crate::state::{RestoredState, State};
+use crate::{
+    state::{RestoredState, State},
+    watch::Watched,
+};
 
 /// One member of the group. Clones share it.
 #[derive(Clone)]
@@ -67,8 +70,8 @@ struct Inner {
     raft: Raft<TypeConfig, StateStore>,
     shared: SharedState,
     snapshots: Arc<SnapshotStore>,
-    leader: watch::Receiver<LeaderView>,
-    members: watch::Receiver<Members>,
+    leader: Watched<LeaderView>,
+    members: Watched<Members>,
     heard: Heard,
     told: Told,
     returning: Returning,
@@ -138,12 +141,12 @@ impl Group {
     }
 
     /// Who leads, as this member knows it; changes with every election.
-    pub fn leader(&self) -> watch::Receiver<LeaderView> {
+    pub fn leader(&self) -> Watched<LeaderView> {
         self.0.leader.clone()
     }
 
     /// Where clients find the members, as this member knows it; changes with every change of the membership.
-    pub fn members(&self) -> watch::Receiver<Members> {
+    pub fn members(&self) -> Watched<Members> {
         self.0.members.clone()
     }
 

@@ -106,7 +106,7 @@ impl Group {
 
     /// Refuses what this member does not propose, and names who may.
     fn elsewhere(&self) -> ProposeError {
-        let view = self.0.leader.borrow().clone();
+        let view = self.0.leader.get();
         let leader = view.leader.filter(|leader| leader.id != self.0.identity.node);
         ProposeError::NotLeader { leader, term: view.term }
     }
@@ -145,6 +145,6 @@ impl Group {
         // A member that lost its quorum names itself; that helps nobody.
         let leader = leader.filter(|(id, _)| *id != self.0.identity.node);
         let leader = leader.map(|(id, node)| LeaderInfo { id, api_address: node.api_address });
-        (leader, self.0.leader.borrow().term)
+        (leader, self.0.leader.get().term)
     }
 }

@@ -10,12 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::{Group, Inner};
-use crate::raft::types::LogId;
+use crate::{raft::types::LogId, watch::pick};
 
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(250);
@@ -56,7 +55,7 @@ pub(super) async fn run(group: Weak<Inner>, stop: CancellationToken) {
 
 /// What there is to be finished now: the same as before, or something newer, or nothing.
 fn look(group: &Group, before: Seen, now: Instant) -> Seen {
-    let metrics = group.0.raft.metrics().borrow_watched().clone();
+    let metrics = pick(&group.0.raft.metrics(), Clone::clone);
     let membership = &metrics.membership_config;
     if group.leads().is_none() || membership.membership().get_joint_config().len() < 2 || group.is_changing() {
         return None;

@@ -49,7 +49,7 @@ impl Group {
     /// Hands leadership over if this member leads.
     pub async fn hand_over(&self) {
         let mut leader = self.leader();
-        if !leader.borrow().leading {
+        if !leader.get().leading {
             return;
         }
         let Some(successor) = self.successor() else { return };

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver as _;
-
 use super::Group;
+use crate::watch::pick;
 
 /// A leader is heard ten times a second; a store that catches up has not read of its own addition yet.
 const CATCHING_UP: Duration = Duration::from_secs(3);
@@ -34,7 +33,7 @@ impl Standing {
 impl Group {
     /// Whether this member belongs to the group, as far as it knows.
     pub fn standing(&self) -> Standing {
-        let seen = self.0.raft.metrics().borrow_watched().clone();
+        let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;
         if self.0.told.removed_at().is_some() {
             Standing::Removed

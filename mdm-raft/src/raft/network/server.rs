@@ -9,7 +9,6 @@ use std::{
 use futures::{Stream, StreamExt as _, stream::BoxStream};
 use openraft::{
     Raft,
-    async_runtime::watch::WatchReceiver as _,
     raft::{
         AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderError, TransferLeaderRequest,
         VoteRequest,
@@ -37,6 +36,7 @@ use crate::{
         state_store::{SharedState, StateStore},
         types::{TypeConfig, Vote},
     },
+    watch::pick,
 };
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
@@ -95,8 +95,8 @@ impl Gate {
             return refuse(format!("MDM {} has store {}, not the one of the membership", mine.node, mine.store));
         }
         // A member that is new here knows nobody yet and takes the caller's word; the caller named this store.
-        let metrics = self.raft.metrics();
-        match metrics.borrow_watched().membership_config.get_node(&MdmId(ends.from)) {
+        let membership = pick(&self.raft.metrics(), |seen| seen.membership_config.clone());
+        match membership.get_node(&MdmId(ends.from)) {
             Some(node) if ends.from_store != node.store.as_bytes() => {
                 refuse(format!("MDM {} is a member with store {}, not with the caller's", ends.from, node.store))
             }
@@ -114,11 +114,9 @@ impl Gate {
     /// by an entry that this member lacks, and nobody else could give it that.
     fn refuse_returning(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         let Some(caller) = ends.map(|ends| MdmId(ends.from)) else { return Ok(()) };
-        let metrics = self.raft.metrics();
-        let (is_member, leader) = {
-            let seen = metrics.borrow_watched();
-            (seen.membership_config.get_node(&caller).is_some(), seen.current_leader)
-        };
+        let (membership, leader) =
+            pick(&self.raft.metrics(), |seen| (seen.membership_config.clone(), seen.current_leader));
+        let is_member = membership.get_node(&caller).is_some();
         if is_member || !self.state.read(|state| state.is_removed_mdm(caller)).1 {
             return Ok(());
         }
@@ -194,7 +192,7 @@ impl PeerService {
     /// does not reach that far. A caller whose log does may have been added again by an entry not seen here; refusing it
     /// could leave a group of members that lag without any leader.
     fn excludes(&self, request: &pb::VoteRequest) -> Option<pb::LogId> {
-        let seen = self.raft.metrics().borrow_watched().clone();
+        let seen = pick(&self.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;
         let caller = MdmId(request.ends.as_ref()?.from);
         let made = (*membership.log_id())?;
@@ -206,7 +204,7 @@ impl PeerService {
     /// Refuses a vote to a caller that was removed, and tells it so.
     fn refuse_removed(&self, request: &pb::VoteRequest) -> Option<pb::VoteReply> {
         let excluded_by = self.excludes(request)?;
-        let seen = self.raft.metrics().borrow_watched().clone();
+        let seen = pick(&self.raft.metrics(), Clone::clone);
         let vote = Some(codec::vote_to_pb(&seen.vote));
         Some(pb::VoteReply { vote, granted: false, last_log: None, excluded_by: Some(excluded_by) })
     }
@@ -214,7 +212,7 @@ impl PeerService {
     /// Refuses a vote to a caller that lacks committed entries which this member lacks, too, since it returned, or while it does
     /// not know yet. Raft would see only that the caller's log is as long as its own.
     async fn refuse_forgetful(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
-        let last = self.raft.metrics().borrow_watched().last_log_index;
+        let last = pick(&self.raft.metrics(), |seen| seen.last_log_index);
         let theirs = request.last_log.map(|last| last.index);
         // A leader that hands over has chosen one that has everything.
         if request.leadership_transfer || !self.gate.returning.refuses(last, theirs) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::raft::types::LogId;
+use crate::{raft::types::LogId, watch::Watched};
 
 /// What others have told this member of itself. Clones share it.
 #[derive(Clone, Debug)]
@@ -30,11 +30,11 @@ impl Told {
 
     /// The membership that excludes this member, if it was told of one.
     pub(in crate::raft) fn removed_at(&self) -> Option<LogId> {
-        *self.0.borrow()
+        self.watch().get()
     }
 
     /// Changes whenever the answer does.
-    pub(in crate::raft) fn watch(&self) -> watch::Receiver<Option<LogId>> {
-        self.0.subscribe()
+    pub(in crate::raft) fn watch(&self) -> Watched<Option<LogId>> {
+        self.0.subscribe().into()
     }
 }

@@ -100,7 +100,7 @@ async fn a_follower_says_who_leads() {
     let mut cluster = Cluster::start(3, 10_000).await;
     let leader = cluster.leader().await;
     let follower = cluster.0[(leader + 1) % 3].group();
-    let knows = || follower.leader().borrow().leader.clone();
+    let knows = || follower.leader().get().leader;
     let named = until("the follower to know", knows).await;
     assert_eq!(named.id, cluster.0[leader].identity.node);
     match follower.propose(domain("x")).await.unwrap_err() {

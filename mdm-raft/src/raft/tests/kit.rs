@@ -181,7 +181,7 @@ impl Cluster {
 
 impl Member {
     fn leads(&self) -> bool {
-        !self.links.are_cut() && self.group.as_ref().is_some_and(|group| group.leader().borrow().leading)
+        !self.links.are_cut() && self.group.as_ref().is_some_and(|group| group.leader().get().leading)
     }
 }
 
