@@ -3,6 +3,14 @@
 //! A call a request would cost each of them a stream of its own, with headers, timers and tasks; and the next request, or
 //! the news of a commit, would wait for the answer to the one before, which waits for the peer's disk. A few requests are
 //! under way at a time, not many: what waits for its turn is gathered into the next.
+//!
+//! After each commit openraft makes a *notice*: a request without entries. A notice waits a moment for the next request, which
+//! says the same and replaces it.
+//!
+//! **Invariant:** openraft never gets an answer that it would credit to a later request. It matches answers to requests by log id,
+//! and a notice ends at the same id as the request before it. It would take the old answer as proof that the peer still followed
+//! when the notice was made, and a deposed leader could confirm a linearizable read with that. So such an answer is withheld until
+//! the next one comes. Requests and answers are handled on one thread, so no notice is made between that check and the credit.
 
 use std::{
     collections::VecDeque,
@@ -29,19 +37,31 @@ use super::{
 };
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
-    raft::{codec, types::TypeConfig},
+    raft::{
+        codec,
+        types::{LogId, TypeConfig},
+    },
 };
 
 /// Requests under way: one at the peer's disk, one on its way there, one being gathered, and the news of a commit.
 const UNDER_WAY: usize = 4;
 /// How often the oldest answer is looked for, in its deadline. A timer for each request would cost more than the request.
 const LOOKS: u32 = 4;
+/// How long a notice waits: enough for a client's next write. Followers apply the last write of a burst that much later.
+const NOTICE_WAIT: Duration = Duration::from_millis(1);
 
 type Answer = RpcResult<StreamAppendResult<TypeConfig>>;
 
-/// The requests that are not answered yet, by when they were sent.
+/// A request that was taken from openraft.
+struct Sent {
+    at: Instant,
+    /// It is a notice, or replaces one.
+    has_notice: bool,
+}
+
+/// The requests that are not answered yet, oldest first.
 struct UnderWay {
-    sent: Mutex<VecDeque<Instant>>,
+    sent: Mutex<VecDeque<Sent>>,
     places: Semaphore,
     /// Nobody waits for answers any more. HTTP/2 lets requests go on then, and openraft begins the next stream only when
     /// this one has let go of the log's reader.
@@ -60,8 +80,12 @@ impl UnderWay {
         }
     }
 
-    fn sent(&self) {
-        self.queue().push_back(Instant::now());
+    fn sent(&self, has_notice: bool) {
+        self.queue().push_back(Sent { at: Instant::now(), has_notice });
+    }
+
+    fn next_has_notice(&self) -> bool {
+        self.queue().front().is_some_and(|sent| sent.has_notice)
     }
 
     fn answered(&self) {
@@ -72,10 +96,10 @@ impl UnderWay {
 
     /// How long the oldest has been waited for.
     fn oldest(&self) -> Option<Duration> {
-        self.queue().front().map(Instant::elapsed)
+        self.queue().front().map(|sent| sent.at.elapsed())
     }
 
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Instant>> {
+    fn queue(&self) -> MutexGuard<'_, VecDeque<Sent>> {
         self.sent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -96,7 +120,7 @@ where
     let replies = peer.call(RPCTypes::AppendEntries, deadline, call).await?;
     let mut looks = tokio::time::interval(deadline / LOOKS);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let answers = Answers { peer, replies, under_way, looks, deadline, _over: over };
+    let answers = Answers { peer, replies, under_way, looks, deadline, withheld: None, _over: over };
     Ok(Box::pin(stream::unfold(Some(answers), |answers| async move {
         let mut answers = answers?;
         let answer = answers.next().await?;
@@ -115,18 +139,24 @@ fn requests<S>(
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
-    stream::unfold((Some(ends), input), move |(ends, mut input)| {
+    stream::unfold((Some(ends), input.fuse()), move |(ends, mut input)| {
         let (under_way, links) = (under_way.clone(), links.clone());
         async move {
             let next = async {
                 under_way.place().await;
-                input.next().await
+                let rpc = input.next().await?;
+                under_way.sent(rpc.entries.is_empty());
+                // The first request is a heartbeat or a probe. Behind uncommitted entries a notice holds back their answer.
+                let may_wait = rpc.entries.is_empty() && ends.is_none() && rpc.leader_commit >= rpc.prev_log_id;
+                if may_wait && let Ok(Some(later)) = tokio::time::timeout(NOTICE_WAIT, input.next()).await {
+                    return Some(later);
+                }
+                Some(rpc)
             };
             let rpc = under_way.over.run_until_cancelled(next).await??;
             if links.are_cut() {
                 return None;
             }
-            under_way.sent();
             Some((request(ends, &rpc), (None, input)))
         }
     })
@@ -149,11 +179,31 @@ struct Answers<'a> {
     under_way: Arc<UnderWay>,
     looks: Interval,
     deadline: Duration,
+    /// What the peer has acknowledged and openraft was not told yet.
+    withheld: Option<LogId>,
     _over: DropGuard,
 }
 
 impl Answers<'_> {
+    /// The next answer that openraft may have: see the invariant of the module.
     async fn next(&mut self) -> Option<Answer> {
+        loop {
+            let answer = self.receive().await?;
+            let earlier = self.withheld.take();
+            match answer {
+                Ok(Ok(matched)) if self.under_way.next_has_notice() => {
+                    self.withheld = matched;
+                    // Without this a peer that is always the slowest would never be seen to advance.
+                    if earlier.is_some() && earlier < matched {
+                        return Some(Ok(Ok(earlier)));
+                    }
+                }
+                answer => return Some(answer),
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Option<Answer> {
         loop {
             tokio::select! {
                 biased;
@@ -227,7 +277,8 @@ mod tests {
         ) -> Result<Response<Self::AppendStreamStream>, Status> {
             let answered = self.0;
             let replies = requests.into_inner().enumerate().filter_map(move |(number, request)| async move {
-                let last = request.ok()?.entries.last()?.log_id?;
+                let request = request.ok()?;
+                let last = request.entries.last().map_or(request.previous, |entry| entry.log_id)?;
                 let result = Some(pb::append_stream_reply::Result::Matches(last));
                 (number < answered).then_some(Ok(pb::AppendStreamReply { result }))
             });
@@ -319,6 +370,35 @@ mod tests {
         assert!(answers.next().await.is_none());
         drop(answers);
         assert!(let_go.await.is_err());
+    }
+
+    /// Says that `committed` is, after the entries up to `last`.
+    fn notice(last: u64, committed: u64) -> AppendEntriesRequest<TypeConfig> {
+        AppendEntriesRequest { entries: Vec::new(), leader_commit: Some(log_id(1, committed)), ..appending(last + 1) }
+    }
+
+    /// The indexes that openraft is told when the peer answers so many of these requests.
+    async fn told(answered: usize, input: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<u64> {
+        let mut peer = peer(answered).await;
+        let answers = peer.stream_append(stream::iter(input), RPCOption::new(Duration::from_secs(60))).await.unwrap();
+        answers.map(|answer| answer.unwrap().unwrap().unwrap().index).collect().await
+    }
+
+    #[tokio::test]
+    async fn an_answer_is_not_credited_to_a_notice_that_was_made_after_its_request() {
+        let input = || vec![appending(1), notice(1, 1), appending(2), notice(2, 2)];
+        assert_eq!(told(1, input()).await, [0; 0], "the peer may have had another leader by the first notice");
+        assert_eq!(told(2, input()).await, [1]);
+        assert_eq!(told(3, input()).await, [1, 2]);
+    }
+
+    #[tokio::test]
+    async fn a_notice_is_replaced_by_the_next_request_unless_something_waits_for_it() {
+        let input = [notice(1, 1), notice(1, 1), appending(2), notice(2, 1), notice(2, 2)];
+        let input = stream::iter(input).chain(stream::pending());
+        let sent = requests(pb::Ends::default(), input, UnderWay::new(), Links::default());
+        let sent = sent.map(|request| (request.entries.len(), request.leader_commit.map(|id| id.index)));
+        assert_eq!(sent.take(4).collect::<Vec<_>>().await, [(0, Some(1)), (1, None), (0, Some(1)), (0, Some(2))]);
     }
 
     #[tokio::test]

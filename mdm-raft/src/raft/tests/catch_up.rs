@@ -62,8 +62,10 @@ async fn away_for(away: u64, snapshot_after: u64) {
     let began = Instant::now();
     cluster.0[lagging].start().await;
     let mut served = 0;
-    // The leader serves all the while.
-    while cluster.0[lagging].group().status().applied.map(|id| id.index) < group.status().applied.map(|id| id.index) {
+    // The leader serves all the while. A follower learns of a commit with the next entry, so it stays one behind.
+    let mut goal = group.status().applied;
+    while cluster.0[lagging].group().status().applied < goal {
+        goal = group.status().applied;
         group.propose(domain("meanwhile")).await.unwrap();
         served += 1;
         assert!(began.elapsed().as_secs() < 60, "it does not catch up");
