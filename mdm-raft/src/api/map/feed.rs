@@ -7,6 +7,7 @@
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -37,6 +38,8 @@ const RING_BYTES: usize = 64 << 20;
 const WATCHERS: usize = 16_384;
 /// Full maps on their way at once; each is a copy in its stream, and the largest has tens of MiB.
 const LISTINGS: usize = 16;
+/// The pause after the last change was taken, so that a run of commands does not wake a thread for each.
+const PAUSE: Duration = Duration::from_millis(1);
 
 /// What one change looks like on the wire, for every watcher.
 #[derive(Clone)]
@@ -127,6 +130,9 @@ impl MapFeed {
                     Ok(Committed::Replaced { revision }) => task.restart(revision),
                     Err(RecvError::Lagged(_)) => task.restart(group.read_stale(|_| ()).0),
                     Err(RecvError::Closed) => return,
+                }
+                if committed.is_empty() {
+                    tokio::time::sleep(PAUSE).await;
                 }
             }
         });

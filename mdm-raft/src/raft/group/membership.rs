@@ -181,13 +181,15 @@ impl Group {
         }
     }
 
-    /// Waits until a member has all but `lag` of the entries, or until the time is over; returns how many it lacks.
+    /// Waits until a member has all but `lag` of the entries that there are now, or until the time is over; returns how many of
+    /// them it lacks. Later ones do not count: under load every member is a batch or two behind.
     pub async fn wait_for_log(&self, id: MdmId, lag: u64, most: Duration) -> u64 {
         let mut metrics = self.0.raft.metrics();
+        let goal = self.status().last_log.unwrap_or(0);
         let lacks = |group: &Self| {
             let status = group.status();
             let has = status.matched.get(&id).and_then(|matched| matched.map(|id| id.index)).unwrap_or(0);
-            status.last_log.unwrap_or(0).saturating_sub(has)
+            goal.saturating_sub(has)
         };
         let caught_up = async {
             while lacks(self) > lag {

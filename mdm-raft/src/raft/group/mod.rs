@@ -5,6 +5,7 @@
 
 mod backing;
 mod backup;
+mod batcher;
 mod config;
 mod elections;
 mod leader;
@@ -78,6 +79,7 @@ struct Inner {
     syncs: SyncCounter,
     steps: Steps,
     proposals: Semaphore,
+    batcher: batcher::Batcher,
     /// The last term in which this member led and gave its leadership a mark.
     begun: AtomicU64,
     /// Held while it does.

@@ -16,7 +16,7 @@ use pflex_common::net::{ConnectionLimits, incoming_within};
 use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-use super::{Group, GroupConfig, Inner, elections::Elections, leader, settle, shutdown};
+use super::{Group, GroupConfig, Inner, batcher::Batcher, elections::Elections, leader, settle, shutdown};
 use crate::raft::{
     durable,
     error::StoreError,
@@ -28,7 +28,7 @@ use crate::raft::{
 
 /// Raft does little work of its own; disk waits are on the flush thread, and what takes long gives the thread away
 /// (`state_store::machine`). With two, the steps of one write wake one another across threads: half as many context
-/// switches again and a sixth more CPU for a single write.
+/// switches again and a sixth more CPU for a single write. `network::stream` relies on there being one.
 const RAFT_THREADS: usize = 1;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// openraft has one append, a vote and a hand-over under way with each peer.
@@ -159,6 +159,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     runtime.handle().spawn(elections.run(stop.clone()));
     let proposals = config.proposals;
     let tasks = runtime.handle().clone();
+    let batcher = Batcher::start(raft.clone(), &tasks);
     let group = Arc::new(Inner {
         config,
         identity,
@@ -174,6 +175,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         syncs,
         steps,
         proposals: Semaphore::new(proposals),
+        batcher,
         begun: AtomicU64::new(0),
         beginning: tokio::sync::Mutex::default(),
         log_at_start,

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
+use openraft::errors::{ClientWriteError, ForwardToLeader};
 
 use pflex_common::{
     clock::wall_ms,
@@ -114,17 +114,15 @@ impl Group {
     /// Returns the command's place in the log, too, if it got one.
     async fn write(&self, command: EncodedCommand) -> (Option<u64>, Result<Outcome, ProposeError>) {
         let proposal = Proposal { log_time: self.log_time(), command };
-        let written = tokio::time::timeout(self.0.config.propose_timeout, self.0.raft.client_write(proposal)).await;
-        let index =
-            written.as_ref().ok().and_then(|written| written.as_ref().ok()).map(|response| response.log_id.index);
         let unknown = |reason: &str| ProposeError::Unknown { reason: reason.to_owned() };
-        let outcome = match written {
-            Ok(Ok(response)) => response.data.ok_or_else(|| unknown("applied, but without an outcome")),
-            Ok(Err(RaftError::APIError(error))) => Err(self.refused(error)),
-            Ok(Err(RaftError::Fatal(fatal))) => Err(unknown(&fatal.to_string())),
-            Err(_) => Err(unknown("no quorum answered in time")),
-        };
-        (index, outcome)
+        match tokio::time::timeout(self.0.config.propose_timeout, self.0.batcher.write(proposal)).await {
+            Ok(Some(Ok(written))) => {
+                (Some(written.log_id.index), written.response.ok_or_else(|| unknown("applied, but without an outcome")))
+            }
+            Ok(Some(Err(error))) => (None, Err(self.refused(error))),
+            Ok(None) => (None, Err(unknown("raft stopped"))),
+            Err(_) => (None, Err(unknown("no quorum answered in time"))),
+        }
     }
 
     fn refused(&self, error: ClientWriteError<TypeConfig>) -> ProposeError {

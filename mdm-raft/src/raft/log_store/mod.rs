@@ -66,6 +66,8 @@ struct Cached {
     purged: Option<LogId>,
     last: Option<LogId>,
     committed: Option<LogId>,
+    /// The database has an older one.
+    committed_is_unwritten: bool,
     recent: recent::Recent,
 }
 

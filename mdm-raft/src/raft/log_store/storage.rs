@@ -41,16 +41,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.0.synced().await
     }
 
-    /// Not synced: it is a hint that spares a restart the wait for the leader; an older one is as right.
+    /// Written with the next write, or at close: it is a hint that spares a restart the wait for the leader; an older one is as right.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        let mut batch = WriteBatch::default();
-        let meta = self.0.column(META);
-        match &committed {
-            Some(id) => batch.put_cf(&meta, COMMITTED, codec::seal(COMMITTED, &codec::log_id_to_pb(id))),
-            None => batch.delete_cf(&meta, COMMITTED),
-        }
-        self.0.write(batch)?;
-        self.0.cached().committed = committed;
+        self.0.flusher.check()?;
+        let mut cached = self.0.cached();
+        cached.committed = committed;
+        cached.committed_is_unwritten = true;
         Ok(())
     }
 
@@ -132,12 +128,35 @@ impl Inner {
     }
 
     /// Writes unsynced. A failed write poisons like a failed sync: what of it reached the disk is not known.
-    fn write(&self, batch: WriteBatch) -> Result<(), StoreError> {
+    fn write(&self, mut batch: WriteBatch) -> Result<(), StoreError> {
         self.flusher.check()?;
+        self.add_committed(&mut batch);
         self.db.write(batch).map_err(|error| {
             self.flusher.poison(error.as_ref());
             self.fatal.call(&format!("a write to raft.db failed: {error}"));
             StoreError::database("write", self.path.clone())(error)
         })
+    }
+
+    fn add_committed(&self, batch: &mut WriteBatch) {
+        let mut cached = self.cached();
+        if std::mem::take(&mut cached.committed_is_unwritten) {
+            let meta = self.column(META);
+            match &cached.committed {
+                Some(id) => batch.put_cf(&meta, COMMITTED, codec::seal(COMMITTED, &codec::log_id_to_pb(id))),
+                None => batch.delete_cf(&meta, COMMITTED),
+            }
+        }
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        let mut batch = WriteBatch::default();
+        self.add_committed(&mut batch);
+        if !batch.is_empty() && self.flusher.check().is_ok() {
+            // Only a hint is lost if this fails.
+            drop(self.db.write(batch));
+        }
     }
 }

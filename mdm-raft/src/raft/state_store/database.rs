@@ -4,7 +4,10 @@ use std::{
     collections::HashSet,
     io,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use pflex_common::wal;
@@ -14,6 +17,7 @@ use rocksdb::{
     WriteOptions, checkpoint::Checkpoint,
 };
 
+use super::pending::Pending;
 use crate::{
     backup::{self, BackupWriter, Head},
     pb::pflex::mdm::raft::v1 as pb,
@@ -51,6 +55,8 @@ pub(in crate::raft) struct StateDatabase {
     path: PathBuf,
     cluster: ClusterId,
     replaced: AtomicBool,
+    /// Written before anything reads, copies, syncs or closes the database.
+    pending: Mutex<Pending>,
 }
 
 impl StateDatabase {
@@ -78,7 +84,7 @@ impl StateDatabase {
     }
 
     fn new(db: DB, path: &Path, cluster: ClusterId) -> Self {
-        Self { db: Some(db), path: path.into(), cluster, replaced: AtomicBool::new(false) }
+        Self { db: Some(db), path: path.into(), cluster, replaced: AtomicBool::new(false), pending: Mutex::default() }
     }
 
     pub(super) fn name(&self) -> String {
@@ -89,18 +95,35 @@ impl StateDatabase {
         self.db.as_ref().expect("closed only by drop")
     }
 
-    /// Writes what a batch of entries changed and how far the state now is: all or nothing, unsynced.
+    /// Takes what a batch of entries changed and how far the state now is. It is written with later ones: all or nothing, unsynced.
     pub(super) fn write(&self, rows: Vec<RowChange>, mark: &Mark) -> Result<(), StoreError> {
+        let is_due = {
+            let mut pending = self.pending();
+            pending.add(rows, mark);
+            pending.is_due()
+        };
+        if is_due { self.write_pending() } else { Ok(()) }
+    }
+
+    /// Holds the lock throughout, so that batches stay in order, and keeps the rows after a failure, so that none is skipped.
+    fn write_pending(&self) -> Result<(), StoreError> {
+        let mut pending = self.pending();
+        let Some(mark) = &pending.mark else { return Ok(()) };
         let mut batch = WriteBatch::default();
-        for row in rows {
-            let column = self.db().cf_handle(row.table.name()).expect("opened with every table");
-            match row.value {
-                Some(value) => batch.put_cf(column, row.key, value),
-                None => batch.delete_cf(column, row.key),
+        for ((table, key), value) in &pending.rows {
+            match value {
+                Some(value) => batch.put_cf(self.column(*table), key, value),
+                None => batch.delete_cf(self.column(*table), key),
             }
         }
         batch.put(APPLIED, codec::seal(APPLIED, &mark_to_pb(mark, self.cluster)));
-        self.db().write(batch).map_err(StoreError::database("write", self.path.clone()))
+        self.db().write(batch).map_err(StoreError::database("write", self.path.clone()))?;
+        *pending = Pending::default();
+        Ok(())
+    }
+
+    fn pending(&self) -> MutexGuard<'_, Pending> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Puts a whole state into an empty database, durably.
@@ -121,6 +144,7 @@ impl StateDatabase {
     }
 
     fn sync(&self) -> Result<(), StoreError> {
+        self.write_pending()?;
         self.db().flush_wal(true).map_err(StoreError::database("sync", self.path.clone()))
     }
 
@@ -131,6 +155,7 @@ impl StateDatabase {
         generation: ClusterGeneration,
         wall_time_ms: u64,
     ) -> Result<u64, StoreError> {
+        self.write_pending()?;
         let snapshot = self.db().snapshot();
         let read = |error| StoreError::database("read", self.path.clone())(error);
         let sent = |error| StoreError::io("send a backup of", self.path.clone())(error);
@@ -163,6 +188,7 @@ impl StateDatabase {
 
     /// A copy of the database as of now in `to`, which must not exist. Flushes first, so that the copy is files only.
     pub(in crate::raft) fn checkpoint(&self, to: &Path) -> Result<(), StoreError> {
+        self.write_pending()?;
         let failed = |error| StoreError::database("copy", self.path.clone())(error);
         Checkpoint::new(self.db()).map_err(failed)?.create_checkpoint(to).map_err(failed)
     }
@@ -175,6 +201,9 @@ impl StateDatabase {
 
 impl Drop for StateDatabase {
     fn drop(&mut self) {
+        if let Err(error) = self.write_pending() {
+            tracing::warn!("the next start applies the last log entries again: {error}");
+        }
         drop(self.db.take());
         if self.replaced.load(Ordering::Relaxed)
             && let Err(error) = durable::remove_dir(&self.path)
@@ -290,4 +319,39 @@ fn mark_from_pb(applied: pb::Applied) -> Result<Mark, RecordError> {
         log_time: LogTime(applied.log_time_ms),
         membership: codec::stored_membership_from_pb(applied.membership.unwrap_or_default())?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::tests::kit::identity;
+
+    #[test]
+    fn last_values_are_written_with_their_mark_when_due_copied_or_closed() {
+        let (dir, cluster) = (tempfile::tempdir().unwrap(), identity(1).cluster);
+        let (path, copy) = (dir.path().join("state"), dir.path().join("copy"));
+        let database = StateDatabase::create(&path, cluster).unwrap();
+        let write = |revision, bytes: Option<usize>| {
+            let row = RowChange { table: Table::Events, key: vec![1], value: bytes.map(|bytes| vec![0; bytes]) };
+            database.write(vec![row], &Mark { revision: Revision(revision), ..Mark::default() }).unwrap();
+        };
+        let stored = || {
+            let row = database.db().get_cf(database.column(Table::Events), [1]).unwrap();
+            (read_mark(database.db(), &path, cluster).unwrap().revision.get(), row.map(|row| row.len()))
+        };
+        write(1, Some(1));
+        assert_eq!(stored(), (0, None));
+        write(2, Some(1 << 20));
+        assert_eq!(stored(), (2, Some(1 << 20)));
+
+        write(3, Some(3));
+        write(4, None);
+        database.checkpoint(&copy).unwrap();
+        assert_eq!(stored(), (4, None));
+        assert_eq!(read_checkpoint(&copy, cluster).unwrap().revision, Revision(4));
+
+        write(5, None);
+        drop(database);
+        assert_eq!(read_checkpoint(&path, cluster).unwrap().revision, Revision(5));
+    }
 }

@@ -27,7 +27,7 @@ use crate::{
     state::{RowChange, State},
 };
 
-/// Entries applied under one write lock and written as one batch: readers wait this long at most.
+/// Entries applied under one write lock: readers wait this long at most.
 const BATCH_ENTRIES: usize = 256;
 /// Entries that may take longer than a heartbeat should wait.
 const LONG_BATCH: usize = 32;
@@ -132,7 +132,7 @@ impl StateStore {
         if let Some(last) = &self.mark.last_applied {
             self.steps.applied(last.index, began);
         }
-        // Last: who is answered finds the state there, in memory and in the database.
+        // Last: who is answered finds the state there, in memory and in a backup.
         for (responder, reply) in effects.replies {
             if let Some(responder) = responder {
                 responder.send(reply);

@@ -1,7 +1,7 @@
 //! The applied state: `State` in memory for reads, the same rows on `state.db` so that a restart need not replay.
 //!
-//! openraft's state-machine worker owns [`StateStore`] and is the only writer. Each batch of entries becomes one unsynced
-//! RocksDB batch: row changes, revision, log time, last applied, membership. What a power cut takes from it the Raft log
+//! openraft's state-machine worker owns [`StateStore`] and is the only writer. Many entries become one unsynced RocksDB
+//! batch (`pending`): row changes, revision, log time, last applied, membership. What a power cut takes from it the Raft log
 //! gives back, because the log is cut only below a snapshot that is on disk.
 //!
 //! ```text
@@ -13,6 +13,7 @@
 mod database;
 mod directory;
 mod machine;
+mod pending;
 mod readdress;
 mod shared;
 

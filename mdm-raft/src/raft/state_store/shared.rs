@@ -13,12 +13,16 @@ use tokio::sync::broadcast;
 
 use super::{Mark, StateDatabase};
 use crate::{
-    raft::clock::{LogClock, TooFarAhead},
+    raft::{
+        clock::{LogClock, TooFarAhead},
+        group::PROPOSALS,
+    },
     state::{MapEvent, State},
 };
 
-/// Batches of events a slow subscriber may fall behind before it is told to relist. A batch is one command's.
-const EVENT_BATCHES: usize = 1_024;
+/// Batches of events a slow subscriber may fall behind before it is told to relist. A batch is one command's, and one
+/// round of the log may have as many commands.
+const EVENT_BATCHES: usize = PROPOSALS;
 
 /// What a subscriber is told of applied commands, in their order.
 #[derive(Clone, Debug)]

@@ -1,0 +1,64 @@
+//! Hands proposals to openraft in batches.
+//!
+//! A round of the log costs every member a message, a sync and several context switches, whether it has one entry or hundreds.
+//! openraft starts a round for whatever has arrived, so under load most rounds are small. Here proposals that arrive during a
+//! round wait for its end and form the next one. A proposal that finds the log idle does not wait.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use openraft::{Raft, raft::WriteResult};
+use tokio::{
+    runtime::Handle,
+    sync::{mpsc, oneshot},
+    task::JoinHandle,
+};
+
+use super::PROPOSALS;
+use crate::raft::{
+    state_store::StateStore,
+    types::{Proposal, TypeConfig},
+};
+
+/// The longest wait for the round before. Rounds overlap when they take longer, as with slow disks or distant members.
+const LONGEST_WAIT: Duration = Duration::from_millis(5);
+
+type Queued = (Proposal, oneshot::Sender<WriteResult<TypeConfig>>);
+
+/// The queue before the log. Its task ends when this is dropped.
+pub(super) struct Batcher(mpsc::Sender<Queued>);
+
+impl Batcher {
+    pub(super) fn start(raft: Raft<TypeConfig, StateStore>, runtime: &Handle) -> Self {
+        let (sender, queue) = mpsc::channel(PROPOSALS);
+        runtime.spawn(run(raft, queue));
+        Self(sender)
+    }
+
+    /// What became of the proposal; `None` if Raft stopped without an answer.
+    pub(super) async fn write(&self, proposal: Proposal) -> Option<WriteResult<TypeConfig>> {
+        let (sender, result) = oneshot::channel();
+        self.0.send((proposal, sender)).await.ok()?;
+        result.await.ok()
+    }
+}
+
+async fn run(raft: Raft<TypeConfig, StateStore>, mut queue: mpsc::Receiver<Queued>) {
+    let mut round: Option<JoinHandle<()>> = None;
+    while let Some(first) = queue.recv().await {
+        if let Some(round) = round.take() {
+            // After a timeout that round goes on, and still answers its callers.
+            drop(tokio::time::timeout(LONGEST_WAIT, round).await);
+        }
+        let others = std::iter::from_fn(|| queue.try_recv().ok());
+        let (proposals, callers): (Vec<_>, Vec<_>) = std::iter::once(first).chain(others).take(PROPOSALS).unzip();
+        let Ok(mut results) = raft.client_write_many(proposals).await else { return };
+        round = Some(tokio::spawn(async move {
+            for caller in callers {
+                let Some(Ok(result)) = results.next().await else { return };
+                // The caller may have stopped waiting.
+                drop(caller.send(result));
+            }
+        }));
+    }
+}
