@@ -5,6 +5,7 @@
 # their leader hands over and is killed.
 # usage: bench-mdm.sh [--seconds 8] [--kills 20] [--volumes 100000] [--pools 1000] [--sds 512] [--sdc 2048] [--no-etcd] [PART...]
 #   PART     load, failover, shutdown, fill, fleet; all of them if none is named
+#            writes: only the writes of load
 #   --no-etcd  ours alone, for work on it
 # Only the ratios of one run mean much: machines are shared and noisy.
 set -euo pipefail
@@ -22,7 +23,7 @@ while [ $# -gt 0 ]; do
     --sds) sds=$2; shift 2 ;;
     --sdc) sdc=$2; shift 2 ;;
     --no-etcd) systems=pflex; shift ;;
-    load | failover | shutdown | fill | fleet) parts+=("$1"); shift ;;
+    load | writes | failover | shutdown | fill | fleet) parts+=("$1"); shift ;;
     *) die "unknown argument $1; usage: $(sed -n 's/^# usage: //p' "$0")" ;;
   esac
 done
@@ -126,10 +127,14 @@ field() { jq -r "$1" <<<"$2"; }
 # Ours to theirs: nothing for ours itself.
 ratio() { awk -v a="$1" -v b="$2" 'BEGIN { if (a != "" && b > 0) printf "%.2f", a / b; else printf "-" }'; }
 
-part_load() {
+part_load() { compare writes reads; }
+part_writes() { compare writes; }
+
+# compare KIND...
+compare() {
   local kind clients system line rate ours
   row job clients system 'per_s' p50_us p99_us max_us ratio
-  for kind in writes reads; do
+  for kind in "$@"; do
     for clients in 1 64 256; do
       ours=''
       for system in $systems; do
@@ -242,7 +247,7 @@ printf '%s cores, %s GiB memory; pflex %s%s\n' "$(nproc)" "$(awk '/^MemTotal/ { 
 running=''
 for part in "${parts[@]}"; do
   case $part in
-    load | failover | shutdown)
+    load | writes | failover | shutdown)
       [ -n "$running" ] || for system in $systems; do start_all "$system"; done
       running=both ;;
     fill | fleet) # a cluster of its own: what was there before is not in the figures

@@ -19,6 +19,10 @@ use std::time::Duration;
 use clap::{Parser, Subcommand, ValueEnum};
 use pflex_common::net::Endpoint;
 
+/// The clients share the processors with the members of either system, and glibc's malloc took an eighth of their time.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Load on the metadata managers, or the same on etcd.
 #[derive(Parser, Debug)]
 #[command(name = "bench-mdm")]
