@@ -14,6 +14,12 @@ impl Seeds {
         }
     }
 
+    /// For a test that also asserts that something happened in its runs. Half of the seeds are always the same and have to
+    /// satisfy that assertion by themselves, so that chance cannot fail it.
+    pub(crate) fn half_fixed(count: u64) -> Self {
+        Self::new(count - count / 2).and(&Vec::from_iter(0..count / 2))
+    }
+
     /// Besides these, which once failed.
     pub(crate) fn and(mut self, once_failed: &[u64]) -> Self {
         if std::env::var("PFLEX_TEST_SEED").is_err() {

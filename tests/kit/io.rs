@@ -53,7 +53,7 @@ pub(crate) fn expect_kept(disk: &mut NbdClient, chunks: u64) {
 fn write_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = disk(cluster);
     for n in 1_u64.. {
-        if over.load(Ordering::Relaxed) {
+        if n > 1 && over.load(Ordering::Relaxed) {
             return;
         }
         // Over all chunks of its part, so that no group is left alone.

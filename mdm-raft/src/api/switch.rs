@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn at_no_time_do_two_processes_fail_to_understand_one_another() {
         let mut secured = 0;
-        for seed in Seeds::new(300) {
+        for seed in Seeds::half_fixed(300) {
             let (mut rng, mut cluster) = (rng(seed), Cluster::new(false));
             for step in 0..600 {
                 cluster.step(&mut rng);

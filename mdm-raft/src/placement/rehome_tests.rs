@@ -95,7 +95,7 @@ impl Hurt {
 #[test]
 fn every_lost_copy_that_can_has_a_new_home_apart_from_the_others_and_only_those_move() {
     let mut healed = 0;
-    for seed in Seeds::new(120) {
+    for seed in Seeds::half_fixed(120) {
         let Some(mut hurt) = Hurt::random(seed) else { continue };
         hurt.heal(seed);
         let free: BTreeSet<FaultDomain> = hurt.alive.iter().map(|candidate| candidate.domain).collect();
@@ -151,7 +151,7 @@ fn every_other_server_takes_its_part_of_a_lost_one() {
 /// A planner that does not know what fails together is found out.
 #[test]
 fn a_planner_without_fault_domains_is_found_out() {
-    let plans = Seeds::new(40).filter_map(|seed| {
+    let plans = Seeds::half_fixed(40).filter_map(|seed| {
         let hurt = Hurt::random(seed)?;
         hurt.fault(&hurt.plan(&BTreeMap::new()))
     });

@@ -91,7 +91,7 @@ impl Client {
     }
 
     async fn run(mut self, over: Arc<AtomicBool>) -> Self {
-        while !over.load(Ordering::Relaxed) {
+        while !over.load(Ordering::Relaxed) || self.done < 2 {
             let message = self.step(self.done + 1);
             let volume = self.rename(message.clone()).await.expect("the chain holds");
             assert_eq!(volume.name, message.new_name);

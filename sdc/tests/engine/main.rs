@@ -548,6 +548,16 @@ fn seed() -> u64 {
         .map_or_else(|_| rand::rng().random(), |text| text.parse().expect("PFLEX_SEED is a number"))
 }
 
+/// Whether a planted bug shows. That takes a race in real time, which a single run may miss.
+async fn is_found(faults: fn() -> Faults, count: fn(Findings) -> usize) -> bool {
+    for seed in 0..10 {
+        if count(torture(seed, faults(), false).await) > 0 {
+            return true;
+        }
+    }
+    false
+}
+
 fn everything() -> Faults {
     Faults {
         break_before: 10,
@@ -578,12 +588,12 @@ async fn under_all_faults_on_several_threads_too() {
 
 #[tokio::test]
 async fn planted_bug_an_sds_that_forgets_operation_ids_is_found() {
-    let faults = Faults { forgetful: true, break_after: 100, ..everything() };
-    assert!(torture(seed(), faults, false).await.executed_twice > 0);
+    let faults = || Faults { forgetful: true, break_after: 100, ..everything() };
+    assert!(is_found(faults, |found| found.executed_twice).await);
 }
 
 #[tokio::test]
 async fn planted_bug_an_sds_that_executes_what_a_newer_session_fenced_is_found() {
-    let faults = Faults { ghosts: true, hold: 400, break_before: 40, ..everything() };
-    assert!(torture(seed(), faults, false).await.stale_reads > 0);
+    let faults = || Faults { ghosts: true, hold: 400, break_before: 40, ..everything() };
+    assert!(is_found(faults, |found| found.stale_reads).await);
 }

@@ -230,9 +230,13 @@ async fn what_was_synced_and_is_gone_is_noticed_and_left_as_it_is() {
         let path = after.path().join("raft.db").join(name);
         let mut bytes = fs::read(&path).unwrap();
         let from = rng.random_range(*length / 4..*length) as usize;
-        match rng.random_range(0..4) {
-            3 => bytes[from] ^= 1 << rng.random_range(0..8),
-            page => damage::Page::ALL[page].damage(&mut bytes, from, *length as usize, &mut rng),
+        // Zeros over zeros are no damage.
+        let whole = bytes.clone();
+        while bytes == whole {
+            match rng.random_range(0..4) {
+                3 => bytes[from] ^= 1 << rng.random_range(0..8),
+                page => damage::Page::ALL[page].damage(&mut bytes, from, *length as usize, &mut rng),
+            }
         }
         fs::write(&path, &bytes).unwrap();
         match LogStore::open(after.path(), identity(1), no_failure()) {

@@ -276,7 +276,7 @@ fn conversation(seed: u64, answers_early: bool) -> (u64, u64) {
 #[test]
 fn nobody_leads_who_lacks_what_was_acknowledged() {
     let (mut writes, mut chosen, mut runs) = (0, 0, 0);
-    for seed in Seeds::new(30) {
+    for seed in Seeds::half_fixed(30) {
         let (more, fallen_back) = conversation(seed, false);
         (writes, chosen, runs) = (writes + more, chosen + fallen_back, runs + 1);
     }
@@ -287,5 +287,5 @@ fn nobody_leads_who_lacks_what_was_acknowledged() {
 #[test]
 fn primaries_that_answer_before_they_have_activated_are_found_out() {
     let lost = |seed| std::panic::catch_unwind(|| conversation(seed, true)).is_err();
-    assert!(Seeds::new(40).any(lost), "the bug was not noticed");
+    assert!((0..40).any(lost), "the bug was not noticed");
 }

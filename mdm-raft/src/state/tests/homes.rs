@@ -348,7 +348,7 @@ fn unfinished(world: &World) -> Vec<PgId> {
 #[test]
 fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
     let mut moves = 0;
-    for seed in Seeds::new(12) {
+    for seed in Seeds::half_fixed(12) {
         let mut rng = rng(seed);
         let (mut world, count) = random_cluster(&mut rng);
         let mut lives = vec![1_u64; usize::from(count) + 1];

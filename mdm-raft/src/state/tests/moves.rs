@@ -488,7 +488,7 @@ fn random_clusters_are_drained_and_evened_out_whatever_is_lost_meanwhile() {
     let (mut moved, mut drained) = (0, 0);
     // The first drained a server without copies, which was the only place for those of another drain; the second ended a
     // protected maintenance while copies moved.
-    for seed in Seeds::new(12).and(&[7_852_649_413_165_574_974, 1_096_376_937_231_545_360]) {
+    for seed in Seeds::half_fixed(12).and(&[7_852_649_413_165_574_974, 1_096_376_937_231_545_360]) {
         let mut rng = rng(seed);
         let (mut world, count) = random_cluster(&mut rng);
         world.ok(Body::ChangeSettings(proto::ChangeSettings {

@@ -485,7 +485,7 @@ const MOVES_A_LIVING_COPY: [u64; 2] = [6_400_895_759_778_662_797, 12_453_840_752
 
 #[test]
 fn a_session_table_that_forgets_is_found_out() {
-    for seed in Seeds::new(5) {
+    for seed in 0..5 {
         let found = std::panic::catch_unwind(|| {
             let (mut rng, mut world) = (rng(seed), World::with_sds(4));
             let mut memory = Memory { forgets: true, ..start(&mut world) };
@@ -521,7 +521,7 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
     let found =
         FOUND_SOMETHING.into_iter().chain(MOVES_A_LIVING_COPY).flat_map(|seed| policies.map(|policy| (seed, policy)));
     let policy_of = |seed: u64| policies[usize::from(!seed.is_multiple_of(2))];
-    for (seed, policy) in found.chain(Seeds::new(60).map(|seed| (seed, policy_of(seed)))) {
+    for (seed, policy) in found.chain(Seeds::half_fixed(62).map(|seed| (seed, policy_of(seed)))) {
         let mut rng = rng(seed);
         let mut twin_rng = crate::testing::rng(seed);
         let (mut world, mut twin) = (World::with_policy(4, policy), World::with_policy(4, policy));
@@ -567,6 +567,9 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
         rotations += world.state.all_secrets().next().map_or(0, |(oldest, _)| oldest.get() - 1);
         assert!(world.state == twin.state && world.store == twin.store, "seed {seed}: the same log, another state");
     }
+    println!(
+        "{moves} moves, {arrivals} arrivals, {leads} leads, {rests} rests, {doublings} doublings, {rebuilds} rebuilds"
+    );
     println!("{rotations} rotations of the secret in {conversations} conversations");
     assert!(rotations > 0 || conversations < 50, "no rotation ever came to its end");
     assert!(moves > 0 || conversations < 50, "no copy ever moved");

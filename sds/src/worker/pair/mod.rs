@@ -527,6 +527,9 @@ async fn live(seed: u64, kind: Kind, plant: Option<Plant>) {
     let (mut cuts, mut last) = (0, pair.boundary());
     while cuts < CUTS {
         pair.act().await;
+        if cuts >= CUTS / 2 && pair.merged == 0 {
+            pair.force_merge().await;
+        }
         if pair.boundary() == std::mem::replace(&mut last, pair.boundary()) {
             continue;
         }
@@ -565,6 +568,8 @@ fn power_cut_at_both_copies_loses_nothing_answered_and_leaves_them_equal() {
         run(seed, Kind::Writeback, None);
         run(seed, Kind::Layers, None);
     }
+    // This life merges nothing by chance.
+    run(14_268_808_555_332_269_055, Kind::Layers, None);
 }
 
 #[test]

@@ -18,6 +18,7 @@ use super::{CHUNKS, Pair, Write, pg};
 use crate::{
     payload::Payload,
     replication::{Event, RequestId},
+    store::BlockRange,
     worker::worker::Worker,
 };
 
@@ -61,6 +62,10 @@ impl Volumes {
             }
             _ => {}
         }
+        self.settle();
+    }
+
+    fn settle(&mut self) {
         self.tree.settle(&self.all.iter().map(|volume| volume.head).collect::<BTreeSet<_>>());
     }
 
@@ -116,6 +121,29 @@ impl Pair {
         writes[at].ordered = true;
         let to = writes[..at].iter().rposition(|write| write.ordered).map_or(0, |last| last + 1);
         writes[to..=at].rotate_right(1);
+    }
+
+    /// For a life in which chance has brought no merge: a block is written before and after a snapshot, which is then deleted.
+    /// The merge is not on disk yet when this returns, so the next power cuts meet it.
+    pub(super) async fn force_merge(&mut self) {
+        let Some(volumes) = &mut self.volumes else { return };
+        // Writes choose among the writable volumes, so only one stays.
+        let head = volumes.some_head(&mut self.random);
+        volumes.all.retain(|volume| volume.frozen || volume.head == head);
+        volumes.settle();
+        self.write_first_block(1).await;
+        let volumes = self.volumes.as_mut().expect("seen above");
+        volumes.snapshot(volumes.all.iter().position(|volume| !volume.frozen).expect("one stays"));
+        volumes.all.pop();
+        volumes.settle();
+        self.write_first_block(2).await;
+        (0..2).for_each(|at| self.merge(at));
+    }
+
+    async fn write_first_block(&mut self, tag: u32) {
+        self.tell_trees();
+        self.write(0, BlockRange::new(0, 1).expect("inside"), tag);
+        self.everything().await;
     }
 
     /// Merges what counts as one in some places of a copy.

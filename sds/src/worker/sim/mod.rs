@@ -31,6 +31,8 @@ use crate::{
 const STEPS: u64 = 4_000;
 /// Steps without faults after which everything must have come to an end.
 const CALM_STEPS: u64 = 20_000;
+/// A seed does not repeat exactly, so a test that needs something to happen goes on until it does, or for so many seeds.
+const MAX_SEEDS: u64 = 1_000;
 
 /// Takes the place of a worker's clock and of its links to other copies.
 #[derive(Default)]
@@ -201,9 +203,15 @@ fn volumes_agree_with_their_model_whatever_they_live_through() {
         run(seed, None).unwrap();
         return;
     }
-    let finished: Vec<_> =
-        (0..number("LAYERS_SEEDS").unwrap_or(15)).flat_map(|seed| run(seed, None).unwrap()).collect();
+    let least = number("LAYERS_SEEDS").unwrap_or(15);
+    let mut finished: Vec<_> = (0..least).flat_map(|seed| run(seed, None).unwrap()).collect();
+    let mut further = least..MAX_SEEDS;
     for what in ["snapshot", "clone", "delete", "restore", "shrink", "refused shrink", "move"] {
+        while !finished.contains(&what)
+            && let Some(seed) = further.next()
+        {
+            finished.extend(run(seed, None).unwrap());
+        }
         let count = finished.iter().filter(|one| **one == what).count();
         println!("{what}: {count}");
         assert!(count > 0, "no {what} came to an end");
@@ -225,7 +233,8 @@ fn each_planted_bug_is_found() {
         (Bug::OperationsStay, Focus::Moves),
     ];
     let is_missed = |(bug, focus): &(Bug, Focus)| {
-        let found = (0..100).filter(|seed| Focus::of(*seed) == *focus).find_map(|seed| run(seed, Some(*bug)).err());
+        let found =
+            (0..MAX_SEEDS).filter(|seed| Focus::of(*seed) == *focus).find_map(|seed| run(seed, Some(*bug)).err());
         println!("{bug:?}: {found:?}");
         found.is_none()
     };

@@ -365,7 +365,7 @@ impl Simulation {
 #[test]
 fn every_snapshot_keeps_the_promise_whatever_fails_meanwhile() {
     let (mut runs, mut snapshots) = (0, 0);
-    for seed in Seeds::new(60) {
+    for seed in Seeds::half_fixed(60) {
         let taken = Simulation::new(seed, Planted::Nothing).run();
         snapshots += taken.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         runs += 1;
