@@ -70,10 +70,12 @@ impl Api {
         // This member requires TLS only since all others use it. Who is silent is not needed any more then.
         let needed =
             is_apart && (!identity::is_required() || heard.iter().filter_map(|(_, _, heard)| *heard).any(stays_behind));
+        // A process that was told a step may have taken it, so on the way back the higher stage counts.
+        let stage = |heard: super::switch::Heard| if wish == Some(Wish::Off) { heard.most } else { heard.least };
         let rows = heard.into_iter().map(|(name, process, heard)| pb::EncryptionRow {
             kind: kind(process).into(),
             name: name.clone(),
-            encryption: Encryption::to_message(heard.and_then(|heard| heard.least)).into(),
+            encryption: Encryption::to_message(heard.and_then(stage)).into(),
             silent: heard.is_none(),
             configured: heard.is_some_and(|heard| heard.configured),
             said_ms: heard.map_or(0, |heard| u64::try_from(heard.age(now).as_millis()).unwrap_or(u64::MAX)),

@@ -60,6 +60,12 @@ impl Switch {
         self.now.known
     }
 
+    /// Ends the wish of an interrupted run, which the leader follows for some more seconds, and learns how far it got.
+    pub(super) async fn stop(&mut self) -> Result<(), Failure> {
+        self.now = ask(&self.session, EncryptionWish::Off).await?;
+        Ok(())
+    }
+
     pub(super) fn is_half_done(&self) -> bool {
         let has_begun = |row: &EncryptionRow| !row.configured && at(row).is_some();
         self.now.needed && self.now.processes.iter().any(has_begun)

@@ -28,6 +28,9 @@ pub(super) async fn secure(tool: &Tool, undo: bool, dry_run: bool) -> Result<(),
         return set_access(&session, undo, dry_run).await;
     };
     if undo {
+        if switch.is_needed() && !switch.is_half_done() && !dry_run {
+            switch.stop().await?;
+        }
         if switch.is_half_done() {
             switch.go_back(tool, dry_run).await?;
         } else if switch.is_done() {
