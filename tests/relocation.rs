@@ -123,26 +123,96 @@ fn a_move_into_a_pool_without_room_is_called_off_and_frees_what_it_took() {
     assert!(cluster.expect(0, "event list -o json").contains("the new pool has no room"));
 }
 
+fn back_up(cluster: &Cluster) -> String {
+    let backup = cluster.dir().join("backup").display().to_string();
+    cluster.expect(0, &format!("cluster backup {backup}"));
+    backup
+}
+
+/// The only MDM loses its store, and starts again from a backup.
+fn restore(cluster: &Cluster, backup: &str) -> ByHand {
+    cluster.kill("mdm1");
+    std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("its process is dead");
+    let config = cluster.dir().join("mdm1/config.toml").display().to_string();
+    cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));
+    let mdm = cluster.by_hand("mdm1");
+    until(cluster, "cluster status", |status| status["recovering"] == true);
+    mdm
+}
+
+fn end_recovery(cluster: &Cluster) {
+    until(cluster, "cluster status", |status| status["awaited_sds"].as_array().is_some_and(Vec::is_empty));
+    cluster.expect(0, "cluster end-recovery");
+}
+
+#[test]
+fn a_volume_survives_the_restore_in_a_pool_and_on_a_server_that_the_backup_lacks() {
+    let cluster = Cluster::start();
+    let backup = back_up(&cluster);
+    let third = add_pool(&cluster, "writeback", 1 << 30);
+    make_history(&cluster);
+    cluster.expect(0, "volume move demo --pool other --wait");
+    expect_history(&cluster);
+    drop(third);
+
+    let _mdm = restore(&cluster, &backup);
+    cluster.expect(0, "sds add sds3 --domain default");
+    let _third = cluster.by_hand("sds3");
+    until(&cluster, "device list --sds sds3", |rows| rows[0].is_object());
+    end_recovery(&cluster);
+    assert_eq!(cluster.json("volume show demo -o json")["pool"], "restored-2");
+    expect_history(&cluster);
+    cluster.expect(0, "volume move demo --pool default --wait");
+    expect_history(&cluster);
+}
+
+#[test]
+fn a_volume_survives_the_restore_on_a_device_that_went_to_a_new_pool() {
+    let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1 --devices 2");
+    let backup = back_up(&cluster);
+    cluster.expect(0, "pool create other --domain default --copies 1 --pgs 8");
+    let device = &cluster.json("device list --sds sds1 -o json")[1]["id"];
+    cluster.expect(0, &format!("device drain {device} --wait"));
+    cluster.expect(0, &format!("device add {device} --pool other"));
+    make_history(&cluster);
+    cluster.expect(0, "volume move demo --pool other --wait");
+    expect_history(&cluster);
+
+    let _mdm = restore(&cluster, &backup);
+    end_recovery(&cluster);
+    expect_history(&cluster);
+}
+
+#[test]
+fn layers_of_after_the_backup_return_with_servers_that_were_given_up() {
+    let cluster = Cluster::start();
+    let backup = back_up(&cluster);
+    make_history(&cluster);
+    expect_history(&cluster);
+    // The MDM first, so that both servers stay in sync.
+    cluster.signal("mdm1", rustix::process::Signal::STOP);
+    cluster.kill("sds1");
+    cluster.kill("sds2");
+
+    let _mdm = restore(&cluster, &backup);
+    cluster.expect(0, "cluster end-recovery --without sds1 --without sds2 --yes");
+    let _servers = ["sds1", "sds2"].map(|server| cluster.by_hand(server));
+    until(&cluster, "snapshot list", |rows| rows[1].is_object());
+    expect_history(&cluster);
+}
+
 #[test]
 fn snapshots_clones_and_moves_of_after_a_backup_survive_the_restore_of_the_mdms() {
     let cluster = Cluster::start();
-    let backup = cluster.dir().join("backup").display().to_string();
     cluster.expect(0, "snapshot create demo@deleted");
-    cluster.expect(0, &format!("cluster backup {backup}"));
+    let backup = back_up(&cluster);
     make_history(&cluster);
     cluster.expect(0, "snapshot delete demo@deleted --yes");
     cluster.expect(0, "volume flatten demo --wait");
     expect_history(&cluster);
 
-    cluster.kill("mdm1");
-    std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("its process is dead");
-    let config = cluster.dir().join("mdm1/config.toml").display().to_string();
-    cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));
-    let _mdm = cluster.by_hand("mdm1");
-    until(&cluster, "cluster status", |status| {
-        status["recovering"] == true && status["awaited_sds"].as_array().is_some_and(Vec::is_empty)
-    });
-    cluster.expect(0, "cluster end-recovery");
+    let _mdm = restore(&cluster, &backup);
+    end_recovery(&cluster);
     expect_history(&cluster);
     cluster.expect(3, "snapshot show demo@deleted");
     cluster.expect(0, "snapshot create demo@later");

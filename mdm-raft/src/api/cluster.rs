@@ -450,7 +450,17 @@ fn recovery(state: &State, answer: &mut ClusterStatus) {
         let object = state.sds(*sds).map_or_else(|| format!("sds #{sds}"), |sds| format!("sds {}", sds.name));
         answer.reasons.push(warning(object, format!("{} not reported since the restore", state.what_is_awaited(*sds))));
     }
-    let unknown: Vec<String> = state.unknown_groups().map(|row| row.pg.to_string()).collect();
+    let missing: Vec<String> = state.unknown_devices().iter().take(NAMED).map(ToString::to_string).collect();
+    if !missing.is_empty() {
+        let why = format!(
+            "devices {} came after the backup and hold copies; add their servers again with `pflex sds add` and start them \
+             before the recovery ends",
+            missing.join(", ")
+        );
+        answer.reasons.push(warning("cluster".to_owned(), why));
+    }
+    let unknown: Vec<String> =
+        state.unknown_groups().filter(|row| state.pool(row.pg.pool).is_none()).map(|row| row.pg.to_string()).collect();
     if !unknown.is_empty() {
         let named = unknown.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
         let why = format!(

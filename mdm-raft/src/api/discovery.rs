@@ -155,7 +155,9 @@ impl Api {
             let count = |registration: &Option<Registration>| registration.as_ref().map_or(0, |r| r.count);
             let known = match kind {
                 ComponentKind::Sds => state.sds_registering_as(name).map(|sds| {
-                    let awaited = sds.awaited || state.devices_of(sds.id).any(|device| device.awaited);
+                    // A server that the backup does not know may have the newest copies of all.
+                    let awaited =
+                        cluster.recovering || sds.awaited || state.devices_of(sds.id).any(|device| device.awaited);
                     let devices = state.devices_of(sds.id).map(|device| {
                         // What the leader heard since the last sample, if it is of the life that registered last.
                         let heard = journals.get(&device.id).filter(|(life, _)| *life == device.incarnation);

@@ -78,7 +78,7 @@ impl Body {
             | Self::DeletePolicy(_)
             | Self::FollowPolicy(_)
             | Self::RunTick(_) => LAYERS_VERSION,
-            Self::ReportGroups(report) if !report.trees.is_empty() => LAYERS_VERSION,
+            Self::ReportGroups(report) if !report.trees.is_empty() => SNAPSHOTS_VERSION,
             // An older member would forget it, and later judge the first snapshot otherwise than the others.
             Self::RegisterComponent(register) if register.follows_layers => LAYERS_VERSION,
             _older => FIRST_VERSION,

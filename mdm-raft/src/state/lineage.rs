@@ -4,9 +4,11 @@
 //! lineage is complete, so a member that was updated, or took such a member's snapshot, begins a new one with the next
 //! leadership, and until then says nothing. So lineages of members may differ while builds do; each is true.
 
+use std::collections::BTreeSet;
+
 use pflex_proto::{
     followed::{Followed, LeadershipMark},
-    ids::{Revision, VolumeId},
+    ids::{Revision, VolumeId, VtreeId},
 };
 
 use super::{
@@ -85,6 +87,22 @@ impl State {
             None => self.missing_volumes(),
         };
         Lineage { leaderships: Vec::new(), unaccounted }
+    }
+
+    /// These trees are known again after a restore, so servers may free their chunks once they are deleted.
+    pub(super) fn account_for(&mut self, trees: &BTreeSet<VtreeId>) {
+        let Some(mut cluster) = self.cluster().filter(|_| !trees.is_empty()).cloned() else { return };
+        let mut left = Vec::new();
+        for (mut first, last) in cluster.lineage.unaccounted {
+            for tree in trees.range(VtreeId(first.get())..).take_while(|tree| tree.get() <= last.get()) {
+                left.push((first, VolumeId(tree.get().saturating_sub(1))));
+                first = VolumeId(tree.get()).next();
+            }
+            left.push((first, last));
+        }
+        left.retain(|(first, last)| first <= last);
+        cluster.lineage.unaccounted = left;
+        self.config.put(ConfigRow::Cluster(cluster));
     }
 
     /// Every id that was given out and is not alive, from one to another.

@@ -133,7 +133,9 @@ impl Worker {
     /// Step 3.
     fn agree_on_trees(&mut self) {
         let (map, merging) = (self.heads.map(), &mut self.merging);
-        if merging.candidate.is_none() && !map.trees.is_same(&merging.agreed.trees) {
+        // After a restore of the MDMs, late reports may replace the trees of a pool for as long as nobody serves it (L13).
+        let is_served = || self.slots.keys().any(|pg| map.pgs.get(pg).is_some_and(|it| it.primary.is_some()));
+        if merging.candidate.is_none() && !map.trees.is_same(&merging.agreed.trees) && is_served() {
             let newest = map.trees.values().map(|tree| tree.changed).max().unwrap_or_default();
             merging.candidate = Some((Arc::clone(map), newest));
         }

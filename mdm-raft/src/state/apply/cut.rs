@@ -384,6 +384,7 @@ impl State {
         {
             return Err(validate::limit(object, MAX_SNAPSHOTS_PER_VOLUME, "snapshots of one volume"));
         }
+        self.not_dormant(volume.pool)?;
         self.follows_layers(volume.pool)
     }
 

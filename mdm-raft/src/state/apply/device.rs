@@ -78,7 +78,10 @@ impl State {
         // Only a new device asks for a pool: the name in a file may be that of a pool that was renamed since.
         let pool = match known {
             Some(device) => device.pool,
-            None => self.pool_for_device(domain, &raw.pool)?,
+            None => match self.pool_being_recovered(PoolId(raw.sorted_pool_id)).filter(|pool| pool.domain == domain) {
+                Some(pool) => Some(pool.id),
+                None => self.pool_for_device(domain, &raw.pool)?,
+            },
         };
         let sorted = |pool: &PoolId| pool.get() == raw.sorted_pool_id;
         if let Some(pool) = pool.filter(sorted).and_then(|pool| self.pools.get(pool)) {

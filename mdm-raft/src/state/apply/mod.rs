@@ -12,6 +12,7 @@ mod fault_set;
 mod filling;
 mod health;
 mod joining;
+mod late_trees;
 mod leads;
 mod login;
 mod maintenance;
@@ -23,6 +24,7 @@ mod promote;
 mod properties;
 mod reach;
 mod rebuild;
+mod recovered_pools;
 mod recovery;
 mod refused;
 mod register;
@@ -117,6 +119,8 @@ impl State {
         let context = Context { revision, previous: position.revision, log_time, wall_time_ms: command.wall_time_ms };
         let outcome = self.execute_once(context, command);
 
+        self.adopt_late_trees();
+        self.forget_reports_of_served_groups();
         self.drop_orphaned_properties();
         self.refresh_names();
         self.follow_cuts(revision);

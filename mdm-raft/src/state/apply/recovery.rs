@@ -107,6 +107,7 @@ impl State {
             });
         }
         self.note_trees(trees);
+        self.recover_pool(sds, sorted.pool, sorted.pg_count);
         self.find_data(report);
         if report.last {
             self.devices.update(device, |device| device.reported_by = Some(process));
@@ -330,12 +331,16 @@ impl State {
         doubled.into_iter().try_for_each(|pool| self.all_follow(pool))?;
         self.follow_known_trees()?;
         // Before the groups: whether a pool was ever used says how its copies are judged.
-        self.adopt_trees(cluster.revision_of_backup);
+        self.mark_reported_pools_used();
         let groups: Vec<PgId> = self.pgs.values().map(|pg| pg.id).collect();
         for pg in groups {
             self.adopt(pg);
         }
+        self.place_recovered_pools();
         self.config.put(ConfigRow::Cluster(Cluster { recovering: false, ..cluster }));
+        let pools = self.pools.keys().collect();
+        self.adopt_trees(&pools, &pools);
+        self.raise_heads(&self.trees.keys().collect());
         self.end_search_for_data();
         let all: BTreeSet<DeviceId> = self.devices.values().map(|device| device.id).collect();
         self.settle_pgs(&all, &BTreeMap::new());
@@ -344,6 +349,7 @@ impl State {
             self.place_if_unplaced(pool);
         }
         self.forget_what_is_settled();
+        self.forget_known_trees();
         done(0_u64)
     }
 
@@ -356,7 +362,7 @@ impl State {
     }
 
     /// Gives a group the configuration that its reports lead to, above every epoch that was ever reported.
-    fn adopt(&mut self, id: PgId) {
+    pub(super) fn adopt(&mut self, id: PgId) {
         let Some(pg) = self.pgs.get(id).cloned() else { return };
         let Some(choice) = self.choice_for(id) else { return };
         let reports = self.group_reports.get(id);
@@ -465,7 +471,7 @@ impl State {
     }
 
     /// Those of these devices that can hold copies of one group together (I5), the first ones first.
-    fn apart(&self, pool: PoolId, devices: impl Iterator<Item = DeviceId>) -> Vec<DeviceId> {
+    pub(super) fn apart(&self, pool: PoolId, devices: impl Iterator<Item = DeviceId>) -> Vec<DeviceId> {
         let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
         let of_pool = devices.filter(|id| self.devices.get(*id).is_some_and(|device| device.pool == Some(pool)));
         of_pool.filter(|id| self.devices.get(*id).is_some_and(|d| domains.insert(self.domain_of(d)))).collect()
@@ -486,7 +492,10 @@ impl State {
     }
 }
 
-fn devices_first<'a>(in_sync: &'a [Member], replicas: &'a [DeviceId]) -> impl Iterator<Item = DeviceId> + 'a {
+pub(super) fn devices_first<'a>(
+    in_sync: &'a [Member],
+    replicas: &'a [DeviceId],
+) -> impl Iterator<Item = DeviceId> + 'a {
     let members = in_sync.iter().map(|member| member.device);
     let others = replicas.iter().copied().filter(|device| in_sync.iter().all(|member| member.device != *device));
     members.chain(others)

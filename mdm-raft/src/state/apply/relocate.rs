@@ -114,6 +114,7 @@ impl State {
             let bytes = arriving.chain(family.iter().copied()).map(Volume::promised).fold(0, u64::saturating_add);
             self.room_for(&object, pool, ByteCount(bytes), ByteCount(0))?;
         }
+        self.not_dormant(pool.id)?;
         self.follows_layers(pool.id)
     }
 

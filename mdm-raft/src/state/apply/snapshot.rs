@@ -54,6 +54,7 @@ impl State {
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         self.not_recovering(&object)?;
+        self.not_dormant(snapshot.pool)?;
         let name = self.new_volume_name(&clone.name)?;
         self.room_for_copies([&snapshot].into_iter(), true)?;
         let mut growing = Growing::default();
@@ -79,6 +80,7 @@ impl State {
         }
         let object = format!("volume {}", snapshot.name);
         self.not_recovering(&object)?;
+        self.not_dormant(snapshot.pool)?;
         self.not_being_cut(&snapshot)?;
         if snapshot.protected.is_some() {
             let what = "it is protected, and stays as it is; make a clone of it to write";

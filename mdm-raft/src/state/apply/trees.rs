@@ -26,25 +26,27 @@ use crate::{
 };
 
 impl State {
-    /// The trees of a report, checked; none when nobody waits for them any more.
+    /// The trees of a report that can still be adopted, checked.
     pub(super) fn reported_trees(&self, object: &str, report: &proto::ReportGroups) -> Result<Vec<KnownTree>, Refusal> {
-        if !self.is_recovering() {
-            return Ok(Vec::new());
-        }
-        if self.known_trees.len() + report.trees.len() > MAX_UNKNOWN_GROUPS {
-            return Err(validate::limit(object, MAX_UNKNOWN_GROUPS, "trees of volumes that are reported"));
-        }
         let last = self.counters().volume;
         let known = report.trees.iter().map(|bytes| {
-            let tree = pb::KnownTree::decode(bytes.as_slice()).map_err(|why| why.to_string()).and_then(known_tree);
-            tree.and_then(|known| match known.volumes.iter().find(|volume| volume.id > last) {
+            decode_known_tree(bytes).and_then(|known| match known.volumes.iter().find(|volume| volume.id > last) {
                 Some(volume) => Err(format!("volume {} was never made", volume.id)),
                 None => Ok(known),
             })
         });
-        known
+        let mut known: Vec<KnownTree> = known
             .collect::<Result<_, String>>()
-            .map_err(|why| validate::invalid(object, format!("a tree it reports: {why}")))
+            .map_err(|why| validate::invalid(object, format!("a tree it reports: {why}")))?;
+        if !self.is_recovering() {
+            let dormant = self.dormant_pools();
+            known.retain(|known| dormant.contains(&known.tree.pool));
+        }
+        let new = known.iter().filter(|known| !self.known_trees.contains(known.tree.id)).count();
+        if self.known_trees.len() + new > MAX_UNKNOWN_GROUPS {
+            return Err(validate::limit(object, MAX_UNKNOWN_GROUPS, "trees of volumes that are reported"));
+        }
+        Ok(known)
     }
 
     /// Keeps the newest of each.
@@ -63,14 +65,37 @@ impl State {
         pools.into_iter().try_for_each(|pool| self.follows_layers(pool))
     }
 
-    /// Trees become what was known of them after the backup, which had everything up to a revision.
-    pub(super) fn adopt_trees(&mut self, backup: Revision) {
-        let mut all: Vec<KnownTree> = self.known_trees.values().cloned().collect();
-        all.iter().for_each(|known| drop(self.known_trees.remove(known.tree.id)));
-        all.retain(|KnownTree { tree, .. }| {
-            let elsewhere = self.volumes_of_tree(tree.id).any(|volume| volume.pool != tree.pool);
-            tree.changed > backup && self.pools.contains(tree.pool) && !elsewhere
-        });
+    /// The reported trees that changed after the backup.
+    pub(super) fn trees_after_backup(&self) -> impl Iterator<Item = &KnownTree> {
+        let backup = self.cluster().map(|cluster| cluster.revision_of_backup).unwrap_or_default();
+        self.known_trees.values().filter(move |known| known.tree.changed > backup)
+    }
+
+    /// A pool that was empty at the backup may have got data since.
+    pub(super) fn mark_reported_pools_used(&mut self) {
+        let pools = self.trees_after_backup().map(|known| known.tree.pool);
+        for id in pools.filter(|id| self.pgs_of(*id).next().is_some()).collect::<BTreeSet<_>>() {
+            self.pools.update(id, |pool| pool.used = true);
+        }
+    }
+
+    /// The trees of `pools` become what was known of them after the backup; returns which. A volume that has moved leaves its old
+    /// tree only if that is in one of the pools that are `unserved` since the restore.
+    pub(super) fn adopt_trees(&mut self, pools: &BTreeSet<PoolId>, unserved: &BTreeSet<PoolId>) -> BTreeSet<VtreeId> {
+        let is_idle = |volume: &Volume| volume.cut.is_none() && self.move_of(volume).is_none();
+        let fits = |KnownTree { tree, .. }: &&KnownTree| {
+            pools.contains(&tree.pool)
+                && self.pgs_of(tree.pool).next().is_some()
+                && self.volumes_of_tree(tree.id).all(|volume| volume.pool == tree.pool && is_idle(volume))
+        };
+        let mut all: Vec<KnownTree> = self.trees_after_backup().filter(fits).cloned().collect();
+        for KnownTree { tree, volumes } in &mut all {
+            let follows = |now: &Volume| now.vtree <= tree.id && unserved.contains(&now.pool) && is_idle(now);
+            volumes.retain(|volume| self.volumes.get(volume.id).is_none_or(follows));
+            // L5: the heads may have been raised once already.
+            let present = volumes.iter().filter_map(|volume| self.trees.get(self.volumes.get(volume.id)?.vtree));
+            tree.layers.runs = present.map(|tree| tree.layers.runs).fold(tree.layers.runs, u32::max);
+        }
         // A volume that has moved is in a tree with a higher id, and that one comes later.
         let homes: BTreeMap<VolumeId, VtreeId> =
             all.iter().flat_map(|known| &known.volumes).map(|volume| (volume.id, volume.vtree)).collect();
@@ -99,13 +124,15 @@ impl State {
             self.trees.put(VolumeTree { layers, ..tree });
         }
         self.part_names(&adopted);
-        self.raise_heads();
+        let trees: BTreeSet<VtreeId> = homes.into_values().collect();
+        self.account_for(&trees);
+        trees
     }
 
     /// A server that nobody waited for may write a layer that nobody told of, and its head in force never falls (L5).
     /// From now on all heads are above that one.
-    fn raise_heads(&mut self) {
-        let written = self.volumes.values().filter(|volume| !volume.frozen && self.trees.contains(volume.vtree));
+    pub(super) fn raise_heads(&mut self, trees: &BTreeSet<VtreeId>) {
+        let written = self.volumes.values().filter(|volume| !volume.frozen && trees.contains(&volume.vtree));
         let heads: Vec<_> = written.map(|volume| (volume.id, volume.vtree, volume.head)).collect();
         for (id, tree, head) in heads {
             let mut raised = None;
@@ -121,6 +148,7 @@ impl State {
         }
         let others = self.volumes.values().filter(|volume| !adopted.contains(&volume.id));
         let mut names: BTreeSet<String> = others.map(|volume| volume.name.clone()).collect();
+        names.extend(self.cuts.values().flat_map(|cut| &cut.volumes).map(|one| one.name.clone()));
         for id in adopted {
             let Some(name) = self.volumes.get(*id).map(|volume| volume.name.clone()) else { continue };
             if !names.insert(name) {
@@ -132,7 +160,8 @@ impl State {
     }
 }
 
-fn known_tree(message: pb::KnownTree) -> Result<KnownTree, String> {
+pub(super) fn decode_known_tree(bytes: &[u8]) -> Result<KnownTree, String> {
+    let message = pb::KnownTree::decode(bytes).map_err(|why| why.to_string())?;
     let raw = message.tree.ok_or("it is missing")?;
     let layers = Tree::try_from(&raw).map_err(|why| why.to_string())?;
     let tree = VolumeTree {

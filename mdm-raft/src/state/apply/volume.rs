@@ -151,7 +151,8 @@ impl State {
         }
         let reduced = before.as_ref().is_some_and(|m| m.access == Access::ReadWrite && access == Access::ReadOnly);
         // Said again, it waits again: who asks the second time may not know how the first ended.
-        let again = before.is_some_and(|m| m.access == Access::ReadOnly) && access == Access::ReadOnly;
+        // Nobody could ever write a read-only snapshot.
+        let again = !frozen && before.is_some_and(|m| m.access == Access::ReadOnly) && access == Access::ReadOnly;
         // Who maps it has seen how it is.
         self.volumes.update(volume, |volume| volume.data = VolumeData::Presumed);
         let revoked = if reduced {

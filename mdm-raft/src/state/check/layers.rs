@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{ByteOffset, LayerId, VolumeId, VtreeId},
-    tree::{Counts, Tree},
+    tree::{Counts, RUN, Tree},
 };
 
 use crate::state::{
     State,
     limits::{MAX_CUTS, MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
     model::{Purpose, Registration, Volume, VolumeTree},
+    rows::cluster::ConfigRow,
 };
 
 impl State {
@@ -108,13 +109,23 @@ impl State {
             let before = before.map_or(&first, |before| &before.layers);
             let gone = before.gone.iter().flat_map(|gone| [gone.first, gone.last]);
             let known: Vec<LayerId> = before.live.iter().map(|node| node.layer).chain(gone).collect();
-            for layer in &known {
+            // What a recovery takes from the devices (L13) includes the restores and moves since the backup.
+            let is_reported =
+                self.known_trees.contains(id) || self.known_trees.changes().any(|(known, ..)| known == id);
+            // A late report does not have the heads that were raised in a dormant pool, which nobody has written.
+            let is_replaced = |layer: &&LayerId| is_reported && layer.get() / RUN >= before.since;
+            let was_recovering =
+                self.config.changes().any(|(_, row, _)| matches!(row, Some(ConfigRow::Cluster(it)) if it.recovering));
+            for layer in known.iter().filter(|layer| !is_replaced(layer)) {
                 let (was, is) = (before.counts(*layer), now.layers.counts(*layer));
                 hold!(is != Counts::Newer, "tree {id} has forgotten layer {layer}");
-                hold!(was != Counts::OfNobody || is == was, "tree {id} found something of nobody's layer {layer}");
+                // It also brings back what was deleted there meanwhile.
+                let is_late = is_reported && !was_recovering;
+                hold!(
+                    was != Counts::OfNobody || is == was || is_late,
+                    "tree {id} found something of nobody's layer {layer}"
+                );
             }
-            // What a recovery takes from the devices (L13) includes the restores and moves since the backup.
-            let is_reported = self.known_trees.changes().any(|(known, ..)| known == id);
             for volume in self.volumes_of_tree(id).filter(|_| !is_reported) {
                 let was = self.volumes.changes().find(|(changed, ..)| *changed == volume.id);
                 let Some(head) = was.map_or(Some(volume.head), |(_, before, _)| before.map(|before| before.head))

@@ -264,7 +264,7 @@ impl State {
             }
         }
         hold!(
-            self.is_recovering() || self.known_trees.is_empty(),
+            self.is_recovering() || self.known_trees.values().all(|known| self.is_dormant(known.tree.pool)),
             "trees of before a restore wait for its end, which came"
         );
         for device in self.devices.values().filter(|device| device.awaited) {

@@ -1,21 +1,22 @@
 //! Conversations about snapshots after a restore (L13): what servers knew of trees decides, not the backup.
 
 use pflex_proto::{
-    ids::{ByteOffset, LayerId},
+    ids::{ByteOffset, LayerId, PoolId},
     pb,
 };
 use prost::Message as _;
 
 use super::{
     cuts::{begin, take},
-    recovery::{report, restored},
-    snapshots::clone,
+    recovery::{self, report, restored},
+    relocation::{begin_move, finish},
+    snapshots::{clone, refused, thaw},
     topology::rename,
-    world::{GIB, World, create_sdc, create_volume, delete, map, register_sds},
+    world::{GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, lost, map, register_sds},
 };
 use crate::{
     command::{Body, ErrorCode, proto},
-    state::{State, StoredRow},
+    state::{State, StoredRow, model::Severity},
 };
 
 /// What a device has on disk of each tree, as it was told by the map.
@@ -175,9 +176,9 @@ fn a_server_that_missed_a_deletion_does_not_bring_the_tree_back() {
 #[test]
 fn a_volume_that_moved_after_the_backup_is_in_its_new_tree_with_its_mappings() {
     let (mut before, older) = story();
-    before.ok(super::relocation::begin_move("v", ""));
+    before.ok(begin_move("v", ""));
     let while_moving = before.state.dump();
-    super::relocation::finish(&mut before);
+    finish(&mut before);
     for backup in [older, while_moving] {
         let mut world = restored(&backup);
         returned(&mut world, &before, [known(&before.state), Vec::new()]);
@@ -188,4 +189,140 @@ fn a_volume_that_moved_after_the_backup_is_in_its_new_tree_with_its_mappings() {
         }
         assert_eq!((world.state.mappings_of(1.into()).count(), world.state.all_moves().count()), (1, 0));
     }
+}
+
+/// Server `n` starts again, with the groups of one state and the trees of its pool in another.
+fn comes_back(world: &mut World, n: u8, groups: &State, trees: &State) {
+    let sorted_pool_id = groups.device(u32::from(n).into()).unwrap().pool.unwrap().get();
+    let mut trees = known(trees);
+    trees.retain(|bytes| pb::KnownTree::decode(bytes.as_slice()).unwrap().tree.unwrap().pool_id == sorted_pool_id);
+    let Body::ReportGroups(said) = report(world, groups, n, 100 + n, 2) else { unreachable!() };
+    world.ok(Body::ReportGroups(proto::ReportGroups { trees, sorted_pool_id, ..said }));
+    let Body::RegisterComponent(mut start) = register_sds(n, 100 + n, 2) else { unreachable!() };
+    (start.devices[0].device_id, start.devices[0].sorted_pool_id) = (n.into(), sorted_pool_id);
+    world.ok(Body::RegisterComponent(start));
+    assert!(world.reloaded() == world.state);
+}
+
+#[test]
+fn a_pool_that_was_given_up_gets_its_layers_with_the_first_valid_copy() {
+    let (mut before, backup) = story();
+    let stale = before.reloaded();
+    before.ok(lost(2, 2));
+    take(&mut before, &[("v", "c"), ("plain", "first")]);
+    for stale_one_is_in_time in [true, false] {
+        let mut world = restored(&backup);
+        if stale_one_is_in_time {
+            comes_back(&mut world, 2, &before.state, &stale);
+            world.ok(recovery::end(&["s1"]));
+            world.ok(delete(proto::Object::Volume, "copy"));
+        } else {
+            world.ok(recovery::end(&["s1", "s2"]));
+            comes_back(&mut world, 2, &before.state, &stale);
+            for new_layer in [begin(&[("v", "x")]), clone("v@a", "x"), thaw("v@a")] {
+                refused(&mut world, new_layer, ErrorCode::Precondition, "since the restore");
+            }
+        }
+        comes_back(&mut world, 1, &before.state, &before.state);
+        for name in ["v", "v@b", "v@c", "copy", "plain", "plain@first"] {
+            assert!(shows(&world, name, head(&before, name)), "{name}");
+        }
+        assert!(world.state.volume_by_name("v@a").is_none());
+        take(&mut world, &[("v", "x")]);
+    }
+}
+
+#[test]
+fn a_report_never_replaces_a_tree_that_is_in_use_and_says_what_is_missing() {
+    let (before, backup) = story();
+    let older = State::load(backup.iter().cloned()).unwrap();
+    for (first, is_missing) in [(&before.state, false), (&older, true)] {
+        let mut world = restored(&backup);
+        world.ok(recovery::end(&["s1", "s2"]));
+        comes_back(&mut world, 1, &before.state, first);
+        // Nobody serves now, but somebody has.
+        let Body::RegisterComponent(mut emptied) = register_sds(1, 77, 3) else { unreachable!() };
+        emptied.devices[0].empty = true;
+        world.activate_all();
+        world.ok(Body::RegisterComponent(emptied));
+        let (written, since) = (head(&world, "v"), world.state.revision().get());
+        comes_back(&mut world, 2, &before.state, &before.state);
+        assert_eq!(head(&world, "v"), written);
+        let mut events = (since + 1..=world.state.revision().get()).filter_map(|at| world.state.event(at.into()));
+        assert_eq!(
+            events.any(|it| it.severity == Severity::Critical && it.what.contains("missing from v")),
+            is_missing
+        );
+    }
+}
+
+/// After [`story`], `v` moves to a pool `q` on the new servers 3 and 4. The second backup has that pool without devices.
+fn moved_to_a_new_pool(copies: u32) -> (World, [Vec<StoredRow>; 2]) {
+    let (mut world, without_pool) = story();
+    world.ok(create_pool("q", copies, 8));
+    let unplaced = world.state.dump();
+    for n in [3, 4] {
+        world.ok(create_sds(&format!("s{n}")));
+        let Body::RegisterComponent(mut start) = register_sds(n, n, 1) else { unreachable!() };
+        start.devices[0].pool = "q".into();
+        world.ok(Body::RegisterComponent(start));
+    }
+    world.ok(begin_move("v", "q"));
+    finish(&mut world);
+    (world, [without_pool, unplaced])
+}
+
+fn recovered_with(servers: u8, before: &World, backup: &[StoredRow]) -> World {
+    let mut world = restored(backup);
+    (3..=servers).for_each(|n| drop(world.ok(create_sds(&format!("s{n}")))));
+    (1..=servers).for_each(|n| comes_back(&mut world, n, &before.state, &before.state));
+    world
+}
+
+#[test]
+fn a_volume_that_moved_to_a_pool_of_after_the_backup_comes_back_with_that_pool() {
+    let (before, backups) = moved_to_a_new_pool(2);
+    for (backup, name) in backups.iter().zip(["restored-2", "q"]) {
+        assert_eq!(recovered_with(3, &before, backup).state.unknown_devices(), [4.into()].into());
+        let mut world = recovered_with(4, &before, backup);
+        world.ok(end());
+        let volume = world.state.volume_by_name("v").unwrap();
+        let pool = world.state.pool(volume.pool).unwrap();
+        assert_eq!((pool.name.as_str(), pool.copies, world.state.mappings_of(volume.id).count()), (name, 2, 1));
+        let whole =
+            world.state.pgs_of(pool.id).filter(|pg| pg.config.primary.is_some() && pg.config.in_sync.len() == 2);
+        assert_eq!(whole.count(), 8);
+        assert!(shows(&world, "v", head(&before, "v")) && world.reloaded() == world.state);
+        let (_, unaccounted) = world.state.accounts_of_volumes().unwrap();
+        let is_kept = |id: u64| unaccounted.iter().any(|(first, last)| (first.get()..=last.get()).contains(&id));
+        assert!(!is_kept(volume.vtree.get()) && is_kept(volume.vtree.get() + 1), "deleting it frees its chunks");
+    }
+}
+
+#[test]
+fn groups_of_a_recovered_pool_that_nobody_has_stay_unavailable() {
+    let (before, [backup, _]) = moved_to_a_new_pool(1);
+    let mut world = recovered_with(3, &before, &backup);
+    world.ok(end());
+    world.ok(register_sds(3, 77, 3));
+    let led = |world: &World| -> Vec<bool> {
+        world.state.pgs_of(PoolId(2)).map(|pg| pg.config.primary == Some(3.into())).collect()
+    };
+    assert!(led(&world) == led(&before) && led(&world).contains(&false));
+}
+
+#[test]
+fn nothing_moves_into_a_pool_that_waits_for_its_servers() {
+    let (before, _) = moved_to_a_new_pool(2);
+    let mut world = recovered_with(2, &before, &before.state.dump());
+    world.ok(recovery::end(&["s3", "s4"]));
+    refused(&mut world, begin_move("plain", "q"), ErrorCode::Precondition, "since the restore");
+}
+
+#[test]
+fn mapping_a_read_only_snapshot_again_waits_for_no_server() {
+    let (mut world, _) = story();
+    let Body::MapVolume(named) = map("v@b", "c") else { unreachable!() };
+    let read_only = Body::MapVolume(proto::MapVolume { access: proto::Access::ReadOnly.into(), ..named });
+    assert_eq!(world.ok(read_only.clone()), world.ok(read_only));
 }

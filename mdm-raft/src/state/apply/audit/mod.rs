@@ -147,7 +147,7 @@ impl State {
             }
             Body::ReconfigurePgs(_) if self.group_changes().is_none() => return None,
             // The registration that follows the last part says it.
-            Body::ReportGroups(report) if !report.last && self.pools.changes().next().is_none() => return None,
+            Body::ReportGroups(report) if !report.last && self.pools.changes().next().is_none() && self.reported_too_late(report).is_empty() => return None,
             Body::ReportGroups(report) => self.report_groups_deed(report),
             Body::FreezePg(freeze) => self.freeze_pg_deed(freeze),
             Body::PromotePg(promote) => self.promote_pg_deed(promote),

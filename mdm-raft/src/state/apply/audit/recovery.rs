@@ -5,6 +5,7 @@ use crate::{
     command::proto,
     state::{
         State,
+        apply::double::listed,
         model::{Severity, VolumeData},
     },
 };
@@ -12,6 +13,15 @@ use crate::{
 impl State {
     pub(in crate::state::apply) fn report_groups_deed(&self, report: &proto::ReportGroups) -> Deed {
         let object = format!("sds {}", report.sds);
+        let too_late = self.reported_too_late(report);
+        if !too_late.is_empty() {
+            let what = format!(
+                "device {} knows layers that the recovery ended without, so writes may be missing from {}; check those volumes",
+                report.device_id,
+                listed(&too_late)
+            );
+            return Deed::new("cluster.report", object.clone(), what).by(object).severe(Severity::Critical);
+        }
         let what = match self.doubled_words() {
             Some(doubled) => {
                 format!("device {} knows, from after the backup, that {doubled}", report.device_id)
