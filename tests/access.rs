@@ -79,6 +79,26 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
     let (exit, said, _) = run(None, "volume create x --size 1GiB", "");
     assert_eq!((exit, said.contains("operator")), (5, true), "{said}");
     assert_eq!(run(None, "user list", "").0, 5);
+    cluster.expect(0, "snapshot create demo@a");
+    cluster.expect(0, "schedule create daily --every 1d --keep 2");
+    assert_eq!(run(None, "snapshot list -o name", "").2, "demo@a\n");
+    for words in [
+        "snapshot create demo@b",
+        "snapshot delete demo@a --yes",
+        "snapshot restore demo@a --while-mapped --yes",
+        "snapshot protect demo@a --for 1h",
+        "snapshot make-writable demo@a",
+        "volume clone demo@a copy",
+        "volume resize demo --size 4MiB --yes",
+        "volume flatten demo",
+        "volume export demo@a",
+        "schedule set daily --keep 1",
+        "schedule assign daily demo",
+        "schedule delete daily --yes",
+    ] {
+        let (exit, said, _) = run(None, words, "");
+        assert_eq!((exit, said.contains("operator")), (5, true), "{words}: {said}");
+    }
 
     cluster.expect(0, "user set alice --role operator");
     assert_eq!(run(None, "volume list", "").0, 5, "whoever is changed logs in again");

@@ -169,14 +169,28 @@ async fn pages_of_snapshots_miss_none_when_one_is_deleted_in_between() {
 }
 
 #[test]
-fn a_schedule_takes_its_volumes_as_a_group() {
-    let (cluster, _disk) = with_volume();
+fn a_schedule_takes_its_volumes_as_a_group_once_though_the_leader_dies_at_the_tick() {
+    let cluster = Cluster::start_of("--mdm 3 --sds 1 --sdc 1");
+    cluster.expect(0, "volume create v --size 8MiB");
+    attach(&cluster, "v").write(TAIL, &block(2), false).unwrap();
+    let count = |events: &serde_json::Value, kind: &str| {
+        events.as_array().unwrap().iter().filter(|event| event["kind"] == kind).count()
+    };
     cluster.expect(0, "schedule create often --every 1d --keep 2");
     refused(&cluster, 4, "schedule create often --every 1h --keep 2 --if-not-exists", "already");
     cluster.expect(0, "schedule assign often v demo");
+    // Without the server, the cut of the tick stays open.
+    cluster.kill("sds1");
     cluster.expect(0, "schedule set often --every 1m");
+    until(&cluster, "event list", |events| count(events, "schedule.tick") > 0);
+    cluster.kill(&format!("mdm{}", cluster.json("cluster status -o json")["leader"]));
+    let _server = cluster.by_hand("sds1");
     until(&cluster, "snapshot list", |rows| rows[1]["scheduled"] == true && rows[0]["group"] == rows[1]["group"]);
     cluster.expect(0, "schedule delete often --yes");
+    // A tick that ran twice, or was dropped with its leader, would have no outcome.
+    until(&cluster, "event list --limit 1000", |events| {
+        count(events, "schedule.tick") == count(events, "snapshot.create") + count(events, "snapshot.fail")
+    });
     let names = cluster.expect(0, "snapshot list v -o name");
     expect_block(&mut attach(&cluster, names.lines().next().unwrap()), TAIL, 2);
 }

@@ -1,6 +1,9 @@
 //! What volumes and snapshots must contain, as plain maps that are copied whole. It knows nothing of layers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use rand::{RngExt as _, rngs::StdRng, seq::IteratorRandom as _};
 
@@ -18,6 +21,20 @@ pub(crate) struct Volume {
     /// By block; the others are zeros. No two writes have one stamp.
     pub(crate) stamps: BTreeMap<u64, u64>,
     pub(crate) read_only: bool,
+    /// The content at each moment at which it, or what it came from, was copied; the oldest first.
+    pub(crate) ancestors: Vec<Rc<BTreeMap<u64, u64>>>,
+}
+
+/// The blocks that a tree of these volumes holds: what each shows, and the last content that any two had in common.
+pub(crate) fn blocks_held(volumes: &[&Volume]) -> u64 {
+    let mut held: BTreeSet<_> = volumes.iter().flat_map(|volume| &volume.stamps).collect();
+    for (nth, one) in volumes.iter().enumerate() {
+        for other in &volumes[..nth] {
+            let common = one.ancestors.iter().zip(&other.ancestors).rfind(|(one, other)| Rc::ptr_eq(one, other));
+            held.extend(common.into_iter().flat_map(|(content, _)| content.iter()));
+        }
+    }
+    held.len() as u64
 }
 
 #[derive(Clone, Debug)]
@@ -154,6 +171,9 @@ impl Model {
     }
 
     fn copy(&mut self, from: &str, to: &str, read_only: bool) {
+        if let Some(source) = self.0.get_mut(from).filter(|source| !source.read_only) {
+            source.ancestors.push(Rc::new(source.stamps.clone()));
+        }
         self.0.insert(to.to_owned(), Volume { read_only, ..self.0[from].clone() });
     }
 }

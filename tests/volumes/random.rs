@@ -15,9 +15,9 @@ use serde_json::Value;
 use crate::{
     kit::{
         Cluster,
-        io::{BLOCK, PATIENCE, block, eventually, number, until},
+        io::{BLOCK, MIB, PATIENCE, block, eventually, number, until},
     },
-    model::{MAX_BLOCKS, Model, POOLS, Step, Volume},
+    model::{MAX_BLOCKS, Model, POOLS, Step, Volume, blocks_held},
 };
 
 fn variable(name: &str, default: u64) -> u64 {
@@ -30,6 +30,7 @@ fn variable(name: &str, default: u64) -> u64 {
 fn random_lives_with_crashes_agree_with_the_model() {
     let mut random = StdRng::seed_from_u64(variable("PFLEX_SEED", std::process::id().into()));
     let (cluster, mut model) = start();
+    let first_trees = ["v", "w"].map(|name| tree_of(&cluster, name));
     let mut mapped = BTreeSet::new();
     for number in 1..=variable("PFLEX_STEPS", 100) {
         for name in model.0.keys().filter(|name| mapped.insert((*name).clone())) {
@@ -57,7 +58,7 @@ fn random_lives_with_crashes_agree_with_the_model() {
         cluster.expect(0, &format!("volume map {name} sdc1"));
     }
     assert_eq!(differences(&cluster, &model), [""; 0]);
-    capacity_adds_up(&cluster, &model);
+    capacity_adds_up(&cluster, &model, first_trees);
 
     // A planted bug: the model has a write that the cluster never got.
     model.0.values_mut().next().unwrap().stamps.insert(0, u64::MAX);
@@ -145,26 +146,34 @@ fn differences(cluster: &Cluster, model: &Model) -> Vec<String> {
     model.0.iter().filter_map(wrong).collect()
 }
 
-/// Volumes have written what the model says, each tree has every block that is seen in it, and pools have what their devices have.
-fn capacity_adds_up(cluster: &Cluster, model: &Model) {
-    let mut trees: BTreeMap<u64, (u64, BTreeSet<_>)> = BTreeMap::new();
+/// Volumes and trees have the bytes that the model says, and pools have what their devices have.
+fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
+    let mut trees: BTreeMap<u64, Vec<&String>> = BTreeMap::new();
     for (name, volume) in &model.0 {
-        let (show, written) = (format!("volume show {name}"), volume.stamps.len() as u64 * BLOCK);
-        until(cluster, &show, |row| row["written_bytes"] == written && row["chunks_to_merge"] == 0);
-        let row = eventually(name, || {
-            Some(cluster.json(&format!("{show} -o json"))).filter(|row| row["space_counted"] == true)
-        });
-        let (bytes, blocks) = trees.entry(number(&row, "vtree_id")).or_default();
-        *bytes = number(&row, "tree_bytes");
-        blocks.extend(&volume.stamps);
+        let written = volume.stamps.len() as u64 * BLOCK;
+        until(cluster, &format!("volume show {name}"), |row| row["written_bytes"] == written);
+        trees.entry(tree_of(cluster, name)).or_default().push(name);
     }
-    // A layer that several clones stand on may keep blocks that all of them have overwritten.
-    assert!(trees.values().all(|(bytes, blocks)| *bytes >= blocks.len() as u64 * BLOCK), "a tree lacks blocks");
-    let in_trees: u64 = trees.values().map(|(bytes, _)| bytes).sum();
+    let mut in_trees = 0;
+    for (tree, names) in trees {
+        let bytes = BLOCK * blocks_held(&names.iter().map(|name| &model.0[*name]).collect::<Vec<_>>());
+        // To take operation ids along, a move may write the first block of each chunk again, in any layer but the lowest.
+        let rewritten_layers = if first_trees.contains(&tree) { 0 } else { 2 * (names.len() as u64 - 1) };
+        let expected = bytes..=bytes + rewritten_layers * (MAX_BLOCKS * BLOCK / MIB) * BLOCK;
+        println!("{names:?} hold {expected:?} bytes");
+        until(cluster, &format!("volume show {}", names[0]), |row| {
+            row["space_counted"] == true && row["chunks_to_merge"] == 0 && expected.contains(&number(row, "tree_bytes"))
+        });
+        in_trees += bytes;
+    }
     until(cluster, "pool list", |pools| {
         let on_devices = used(&cluster.json("device stats -o json"));
         (2 * used(pools)).abs_diff(on_devices) < BLOCK && on_devices >= 2 * in_trees
     });
+}
+
+fn tree_of(cluster: &Cluster, name: &str) -> u64 {
+    number(&cluster.json(&format!("volume show {name} -o json")), "vtree_id")
 }
 
 fn used(rows: &Value) -> u64 {
