@@ -6,14 +6,27 @@ use std::{fs, path::Path, process::Command};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
-/// Runs in a network namespace, where nobody else has these addresses. `$1` is the program, `$2` the directory.
-const STORY: &str = r#"
+/// Begins each story, in a network namespace where nobody else has these addresses. `$1` is the program, `$2` the directory.
+const PROLOGUE: &str = r#"
 set -euo pipefail
 pflex=$1 dir=$2
 cd "$dir"
 ip link set lo up
 for host in 1 2 3; do ip address add "10.99.0.$host/32" dev lo; done
-trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
+until_so() { awaited=$*; until "$@" >/dev/null 2>&1; do sleep 0.2; done; awaited=; }
+finish() {
+	# A background job that is signalled before it has started its program runs this trap too, and would end the whole cluster.
+	[ $BASHPID = $$ ] || return 0
+	echo "the story ended with status $1 at: ${awaited:-$2}"
+	[ "$1" = 0 ] || tail -v -n 20 said half 2>/dev/null || true
+	kill $(jobs -p) 2>/dev/null || true
+	wait
+}
+trap 'finish $? "$BASH_COMMAND"' EXIT
+"#;
+
+/// Certificates and configurations are written by hand.
+const STORY: &str = r#"
 export HOME=$dir PFLEX_MDM=10.99.0.1:8001,10.99.0.2:8001,10.99.0.3:8001
 
 members() {
@@ -76,16 +89,11 @@ until "$pflex" device list -o json | grep -q '"incarnation": 2' && "$pflex" stat
 echo "secured and well"
 "#;
 
-/// Nothing but `init` and tokens: no certificate, no uuid and no configuration is written by hand. `$1` and `$2` as above.
+/// Nothing but `init` and tokens: no certificate, no uuid and no configuration is written by hand.
 const JOINING: &str = r#"
-set -euo pipefail
-pflex=$1 dir=$2
-cd "$dir"
-ip link set lo up
-for host in 1 2 3; do ip address add "10.99.0.$host/32" dev lo; done
-trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 export HOME=$dir
-until_so() { until "$@" >/dev/null 2>&1; do sleep 0.2; done; }
+# A certificate names the address that its request came from, which here would be that of whichever MDM leads.
+for host in 2 3; do ip route replace table local local 10.99.0.$host dev lo src 10.99.0.1; done
 token() { "$pflex" cluster join-token create --timeout 60s -o name --role "$@"; }
 # What must fail with status 5 and say why.
 refused() {
@@ -93,8 +101,9 @@ refused() {
 	"$@" >said 2>&1 || status=$?
 	[ $status = 5 ] && grep -q "$why" said || { echo "not refused for '$why' but with $status: $(cat said)"; exit 1; }
 }
-# A refusal is told within seconds.
-noted() { until_so sh -c "'$pflex' event list -o json | grep -q '$1'"; }
+# A refusal becomes an event only if its MDM leads some seconds later, so it is repeated until then.
+is_noted() { [[ $("$pflex" event list -o json) = *"$1"* ]]; }
+refused_and_noted() { until refused "$@"; is_noted "$1"; do sleep 1; done; }
 
 # What goes from host to host, and what stays inside one.
 python3 -c '
@@ -134,18 +143,21 @@ until_so "$pflex" sdc show sdc1
 "$pflex" volume map db sdc1 --wait --timeout 60s >/dev/null
 until_so "$pflex" status --check
 qemu-io -f raw -c 'write -P 0x5a 0 8M' -c 'read -P 0x5a 0 8M' nbd://127.0.0.1:8005/db
+# The links of a move speak TLS like all others: the capture below would show the blocks.
+cloned() { "$pflex" volume clone db copy || "$pflex" volume show copy; }
+until_so cloned
+"$pflex" volume flatten copy --wait --timeout 3m >/dev/null
+"$pflex" volume map copy sdc1 --wait --timeout 60s >/dev/null
+qemu-io -f raw -c 'read -P 0x5a 0 8M' nbd://127.0.0.1:8005/copy
 
 # Each refusal says what to do, and is an event.
-refused "used already, by sdc sdc1" "$pflex" sdc --join "$used" --data-dir thief
-noted "used already"
-refused "is for an sds" "$pflex" sdc --join "$(token sds)" --data-dir thief
-noted "is for an sds"
+refused_and_noted "used already, by sdc sdc1" "$pflex" sdc --join "$used" --data-dir thief
+refused_and_noted "is for an sds" "$pflex" sdc --join "$(token sds)" --data-dir thief
 late=$(token sdc --ttl 1s)
 until_so sh -c "'$pflex' cluster join-token list -o json | grep -q '\"state\": \"over\"'"
-refused "time of this token is over" "$pflex" sdc --join "$late" --data-dir thief
-noted "time of this token is over"
-refused "speaks TLS" env HOME=/nowhere "$pflex" volume list --mdm 10.99.0.1:8001
-noted "speaks TLS"
+refused_and_noted "time of this token is over" "$pflex" sdc --join "$late" --data-dir thief
+in_plain_text() { for host in 1 2 3; do HOME=/nowhere "$pflex" volume list --mdm 10.99.0.$host:8001; done; }
+refused_and_noted "speaks TLS" in_plain_text
 fetch() { curl -sf --cacert mdm1/tls/ca-cert.pem "$@" https://10.99.0.1:8001/metrics >/dev/null; }
 fetch --http1.1
 ! fetch --http1.1 --tls-max 1.2 || { echo "TLS 1.2 was accepted"; exit 1; }
@@ -159,10 +171,8 @@ done
 until_so grep -q "was refused: .* stopped half-way" mdm1.log
 # A client's certificate makes nobody a server.
 sed "s|$dir/sds1|$dir/thief|; s|^tls_certificates.*|tls_certificates = \"$dir/sdc1/tls\"|; s|10.99.0.1:9|10.99.0.3:9|" sds1/sds.toml >thief.toml
-"$pflex" sds --config thief.toml 2>thief.log &
-thief=$!
-noted "wants to register as sds1"
-kill $thief 2>/dev/null || true
+thief_is_noted() { ! "$pflex" sds --config thief.toml 2>thief.log && is_noted "wants to register as sds1"; }
+until_so thief_is_noted
 
 # The password of the beginning is somebody's. A certificate that is due is replaced while its process runs.
 password=$(sed -n 's/.*"password": "\(.*\)".*/\1/p' first)
@@ -216,16 +226,9 @@ done
 echo "joined and well"
 "#;
 
-/// A cluster that knows nothing of TLS, as earlier builds made it, under IO. `$1` and `$2` as above.
+/// A cluster that knows nothing of TLS, as earlier builds made it, under IO.
 const SECURING: &str = r#"
-set -euo pipefail
-pflex=$1 dir=$2
-cd "$dir"
-ip link set lo up
-for host in 1 2 3; do ip address add "10.99.0.$host/32" dev lo; done
-trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 export HOME=$dir PFLEX_MDM=10.99.0.1:8001,10.99.0.2:8001,10.99.0.3:8001
-until_so() { until "$@" >/dev/null 2>&1; do sleep 0.2; done; }
 well() { "$pflex" status --check; }
 
 declare -A process
@@ -289,7 +292,8 @@ status=0; "$pflex" cluster secure --timeout 18s 2>said || status=$?
 start sds sds3
 # Half of the way, and back.
 "$pflex" cluster secure 2>half & half=$!
-begun() { grep -qx 'accept\|use' mdm1/tls/mode; }
+# The run before may have taken the first step already, so this one must have spoken too.
+begun() { [ -s half ] && grep -qx 'accept\|use' mdm1/tls/mode; }
 until_so begun
 kill $half; wait $half || true
 "$pflex" cluster secure --undo 2>said
@@ -365,7 +369,7 @@ fn told(story: &str, dir: &Path, logs: &[&str]) -> Option<String> {
         return None;
     }
     let told = Command::new("timeout")
-        .args(["--kill-after=10", "240", "unshare", "--net", "bash", "-c", story, "story"])
+        .args(["--kill-after=10", "240", "unshare", "--net", "bash", "-c", &format!("{PROLOGUE}{story}"), "story"])
         .args([env!("CARGO_BIN_EXE_pflex"), dir.to_str().unwrap()])
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap())
