@@ -4,6 +4,7 @@
  * Errors:  a function that returns int returns a negative errno on failure. pflex_last_error() has the text.
  * Threads: every function may be called from any thread, also on the same handle, except that a handle must not be in use
  *          while or after it is closed. None may be called from a signal handler, or in a child that was forked while connected.
+ *          If this process dies, such a child keeps the data directory locked until it ends or calls exec.
  * Memory:  the library accesses the caller's memory only during calls. Buffers need no alignment.
  * ABI:     within libpflex.so.1, functions, operations and flags are only added, and structures do not change.
  */

@@ -64,7 +64,7 @@ impl Client {
     ///
     /// # Errors
     /// When it is not mapped, or its key is missing.
-    pub fn open<T>(&self, name: &str) -> Result<Volume<T>, Error> {
+    pub fn open<T: Send>(&self, name: &str) -> Result<Volume<T>, Error> {
         if name.is_empty() {
             return Err(Error::invalid("the name of the volume is empty"));
         }

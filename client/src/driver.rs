@@ -9,6 +9,7 @@
 use std::{
     future::poll_fn,
     io,
+    panic::resume_unwind,
     pin::pin,
     sync::{
         Arc,
@@ -71,7 +72,16 @@ impl Driver {
     }
 
     /// Runs the engine on this thread until `future` is done.
-    pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+    pub(crate) fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        // In an `atexit` handler or a static destructor, this thread no longer has the thread-locals that a runtime needs.
+        if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
+            let outcome = thread::scope(|scope| scope.spawn(|| self.drive(future)).join());
+            return outcome.unwrap_or_else(|panic| resume_unwind(panic));
+        }
+        self.drive(future)
+    }
+
+    fn drive<T>(&self, future: impl Future<Output = T>) -> T {
         let (mut future, mut waiting) = (pin!(future), None);
         self.shared.runtime.block_on(poll_fn(|context| {
             let outcome = future.as_mut().poll(context);

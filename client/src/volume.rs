@@ -36,13 +36,13 @@ pub struct Completion<T> {
 
 /// A handle on a volume. Dropping it waits for its requests.
 #[derive(Debug)]
-pub struct Volume<T> {
+pub struct Volume<T: Send> {
     export: Export<MeteredBackend>,
     queue: Arc<Queue<T>>,
     client: Shared,
 }
 
-impl<T> Volume<T> {
+impl<T: Send> Volume<T> {
     pub(crate) fn new(export: Export<MeteredBackend>, client: Shared) -> Self {
         let state = Mutex::new(QueueState { running: 0, data_bytes: 0, completed: VecDeque::new() });
         Self { export, queue: Arc::new(Queue { state, changed: Notify::new() }), client }
@@ -68,7 +68,7 @@ impl<T> Volume<T> {
     /// When the request is invalid or the queue is full. There is no completion then.
     pub fn submit(&self, request: Request, tag: T) -> Result<(), Error>
     where
-        T: Send + 'static,
+        T: 'static,
     {
         self.check(&request)?;
         let data_bytes = request.data_bytes();
@@ -110,7 +110,7 @@ impl<T> Volume<T> {
 
     /// Runs the engine on this thread until `future` is done, which may use tokio's sockets and timers, and
     /// [`completions`](Self::completions), but no other method that does IO.
-    pub fn block_on<R>(&self, future: impl Future<Output = R>) -> R {
+    pub fn block_on<R: Send>(&self, future: impl Future<Output = R> + Send) -> R {
         self.client.driver.block_on(future)
     }
 
@@ -125,7 +125,7 @@ impl<T> Volume<T> {
     }
 }
 
-impl<T> Drop for Volume<T> {
+impl<T: Send> Drop for Volume<T> {
     fn drop(&mut self) {
         self.block_on(self.queue.wait_for(|state| (state.running == 0).then_some(())));
     }

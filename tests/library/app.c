@@ -9,6 +9,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #define BLOCK 4096
 #define MIB (1 << 20)
@@ -28,7 +29,7 @@ static void expect(long got, long wanted, const char *call, int line)
     if (got == wanted)
         return;
     fprintf(stderr, "app.c:%d: %s is %ld, not %ld; last error: %s\n", line, call, got, wanted, pflex_last_error());
-    exit(1);
+    _Exit(1);
 }
 
 /* Has the test do its part. The library is not called meanwhile. */
@@ -216,7 +217,20 @@ static int open_files(void)
     return count;
 }
 
-static void session(const char *story, const char *config)
+/* A child that keeps all inherited files open until this process ends. */
+static void fork_idle_child(void)
+{
+    int ends[2];
+    char byte;
+
+    EXPECT(pipe(ends), 0);
+    if (fork() == 0) {
+        close(ends[1]);
+        _Exit(read(ends[0], &byte, 1));
+    }
+}
+
+static void start_session(const char *story, const char *config)
 {
     struct pflex_info info;
 
@@ -235,6 +249,10 @@ static void session(const char *story, const char *config)
     } else {
         expect_block(volume, 0, 7);
     }
+}
+
+static void end_session(void)
+{
     EXPECT(pflex_close(volume), 0);
     EXPECT(pflex_disconnect(client), 0);
 }
@@ -243,11 +261,15 @@ int main(int argc, char **argv)
 {
     EXPECT(argc, 3);
     EXPECT(pflex_abi_version(), PFLEX_ABI_MAJOR << 16 | PFLEX_ABI_MINOR);
-    session(argv[1], argv[2]);
+    start_session(argv[1], argv[2]);
     if (!strcmp(argv[1], "read twice")) {
+        fork_idle_child();
+        end_session();
         int before = open_files();
-        session(argv[1], argv[2]);
+        start_session(argv[1], argv[2]);
+        end_session();
         EXPECT(open_files(), before);
+        return 0;
     }
-    return 0;
+    return atexit(end_session); /* which runs after the destructors of thread-locals */
 }

@@ -40,11 +40,12 @@ pub trait KernelQueue: AsRawFd {
 /// # Errors
 /// When the queue itself fails. A request that fails is committed with its errno.
 pub fn serve(queue: &mut impl KernelQueue, volume: &Volume<Pending>) -> io::Result<()> {
+    let descriptor = queue.as_raw_fd();
     #[expect(
         deprecated,
         reason = "its unsafe successor asks that the descriptor stays open, and `queue` outlives `news`"
     )]
-    let news = volume.block_on(async { AsyncFd::with_interest(queue.as_raw_fd(), Interest::READABLE) })?;
+    let news = volume.block_on(async { AsyncFd::with_interest(descriptor, Interest::READABLE) })?;
     while let Some(requests) = queue.exchange()? {
         let mut has_commits = false;
         for (tag, descriptor) in requests {

@@ -97,15 +97,18 @@ pub(super) async fn introduce(client: &MdmClient, config: &SdcConfig, state: &St
     let _ = registration::register(client, state.cluster(), state.generation(), introduction(config)).await;
 }
 
-/// Returns an error if the MDMs say that they have no client of this name. Cancel-safe.
+/// Asks until the MDMs answer, and fails if they have no client of this name. Cancel-safe.
 pub(super) async fn check_known(client: &MdmClient, config: &SdcConfig) -> Result<(), SdcError> {
     let call = |connection| async move { DiscoveryClient::new(connection).register(introduction(config)).await };
-    match client.read(TOKEN_PATIENCE, call).await {
-        Err(error) if error.reason() == Some(Reason::NotFound) => {
-            let why = format!("the cluster has no client of this name; run `pflex sdc add {}`", config.name);
-            Err(SdcError::Refused { name: config.name.clone(), why })
+    loop {
+        match client.read(TOKEN_PATIENCE, call).await {
+            Err(error) if error.reason() == Some(Reason::NotFound) => {
+                let why = format!("the cluster has no client of this name; run `pflex sdc add {}`", config.name);
+                return Err(SdcError::Refused { name: config.name.clone(), why });
+            }
+            Ok(_) | Err(MdmError::Refused(_)) => return Ok(()),
+            Err(MdmError::NoLeader { .. } | MdmError::Unknown { .. }) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
-        Ok(_) | Err(_) => Ok(()),
     }
 }
 

@@ -83,7 +83,7 @@ pub(super) struct State {
     path: PathBuf,
     stored: Stored,
     /// Held as long as the process runs.
-    _lock: File,
+    lock: File,
     lock_id: LockId,
 }
 
@@ -116,7 +116,7 @@ impl State {
             return Err(StateError::Exhausted(dir.to_owned()));
         }
         stored.boot += 1;
-        let state = Self { path, stored, _lock: lock, lock_id };
+        let state = Self { path, stored, lock, lock_id };
         state.save()?;
         Ok(state)
     }
@@ -186,6 +186,13 @@ impl State {
     fn save(&self) -> Result<(), StateError> {
         let content = serde_json::to_vec_pretty(&self.stored).expect("plain data is always JSON");
         Ok(durable::replace(&self.path, &content)?)
+    }
+}
+
+impl Drop for State {
+    /// Closing is not enough: a child that an application has forked has the same open file.
+    fn drop(&mut self) {
+        drop(self.lock.unlock());
     }
 }
 
