@@ -55,13 +55,20 @@ impl Held {
 }
 
 /// One layer of a place.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Layer {
     pub(super) number: LayerId,
     /// Zeros that hide data below.
     pub(super) zeroed: BlockSet,
     /// By rising block.
     held: Vec<Held>,
+    /// Has the [`filter_bit`] of every block in `held`, and perhaps more. A read passes most layers by this alone, without a cache
+    /// miss for each list. It fits in the struct's padding.
+    filter: u32,
+}
+
+const fn filter_bit(block: u16) -> u32 {
+    1 << (block % 32)
 }
 
 /// See the module.
@@ -75,10 +82,13 @@ pub(super) struct Layers {
 
 impl Layer {
     const fn new(number: LayerId) -> Self {
-        Self { number, zeroed: BlockSet::EMPTY, held: Vec::new() }
+        Self { number, zeroed: BlockSet::EMPTY, held: Vec::new(), filter: 0 }
     }
 
     pub(super) fn find(&self, block: u16) -> Option<&Held> {
+        if self.filter & filter_bit(block) == 0 {
+            return None;
+        }
         self.held.binary_search_by_key(&block, |held| held.block.into()).ok().map(|at| &self.held[at])
     }
 
@@ -93,13 +103,14 @@ impl Layer {
     }
 
     /// Data or zeros, as opposed to nothing.
-    fn says(&self, block: u16) -> bool {
+    pub(super) fn says(&self, block: u16) -> bool {
         self.zeroed.contains(block) || self.find(block).is_some()
     }
 
     /// Returns what the block had.
     fn put(&mut self, held: Held) -> Option<Held> {
         self.zeroed.remove(held.block.into());
+        self.filter |= filter_bit(held.block.into());
         match self.held.binary_search_by_key(&held.block, |held| held.block) {
             Ok(at) => Some(std::mem::replace(&mut self.held[at], held)),
             Err(at) => {
@@ -189,7 +200,7 @@ impl Layers {
     /// Layer 0, whose unit becomes a packed one, as a layer to be merged. Its positions without a block are free.
     pub(super) fn take_base(&mut self, held: Vec<Held>, overlay: BTreeMap<u16, Dirty>, unit: UnitId) {
         debug_assert!(self.find(LayerId(0)).is_none(), "layer 0 is never in the list for long");
-        self.all.insert(0, Layer { held, ..Layer::new(LayerId(0)) });
+        self.all.insert(0, Layer { held, filter: u32::MAX, ..Layer::new(LayerId(0)) });
         let spot = |block| Spot { unit, at: block as u8 };
         self.overlay.extend(overlay.into_iter().map(|(block, dirty)| (spot(block), dirty)));
     }
@@ -252,6 +263,7 @@ impl Layers {
             }
             for _ in 0..reader.get::<u32>()? {
                 let (block, at): (u8, u8) = (reader.get()?, reader.get()?);
+                layer.filter |= filter_bit(block.into());
                 layer.held.push(Held { block, at, unit: UnitId(reader.get()?), checksum: reader.get()? });
             }
             let last = layers.all.last().map_or(LayerId(0), |last: &Layer| last.number);

@@ -19,7 +19,7 @@ use super::{
     blocks::BlockSet,
     chunk::{Chunk, Source, assemble},
     error::ReadError,
-    layers::Spot,
+    layers::{Layer, Spot},
     read::Read,
     types::{BlockRange, ReadData},
 };
@@ -108,21 +108,17 @@ fn seen(entry: &Chunk, view: &View, place: ChunkId, range: BlockRange) -> (Vec<S
             spots[index] = shown.unit.map(|unit| Spot { unit, at: block as u8 });
         }
     }
-    // From below: what a newer layer says replaces it.
-    for (layers, layer) in shown.layers.iter().flat_map(|layers| layers.all.iter().map(move |layer| (layers, layer))) {
-        let end = view.blocks(layer.number, place.index).min(range.blocks().end);
-        for block in range.first()..end {
-            let index = usize::from(block - range.first());
-            if layer.zeroed.contains(block) {
-                (sources[index], spots[index]) = (Source::Hole, None);
-            } else if let Some(held) = layer.find(block) {
-                let checksum = held.checksum;
-                (sources[index], spots[index]) = match layers.overlay.get(&held.spot()) {
-                    Some(dirty) => (Source::Memory { data: dirty.data.clone(), checksum }, None),
-                    None => (Source::Disk { checksum }, Some(held.spot())),
-                };
-            }
-        }
+    let Some(layers) = &shown.layers else { return (sources, spots) };
+    for (index, block) in range.blocks().enumerate() {
+        let decides = |layer: &&Layer| layer.says(block) && block < view.blocks(layer.number, place.index);
+        let Some(newest) = layers.all.iter().rfind(decides) else { continue };
+        (sources[index], spots[index]) = match newest.find(block) {
+            None => (Source::Hole, None),
+            Some(held) => match layers.overlay.get(&held.spot()) {
+                Some(dirty) => (Source::Memory { data: dirty.data.clone(), checksum: held.checksum }, None),
+                None => (Source::Disk { checksum: held.checksum }, Some(held.spot())),
+            },
+        };
     }
     (sources, spots)
 }
