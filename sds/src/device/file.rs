@@ -25,8 +25,9 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use rustix::{
+    buffer::spare_capacity,
     fs::{FallocateFlags, FlockOperation, fallocate, flock},
-    io::{Errno, ReadWriteFlags, preadv2, pwritev},
+    io::{Errno, ReadWriteFlags, pread, preadv2, pwritev, retry_on_intr},
 };
 
 use super::{
@@ -219,9 +220,7 @@ impl Files {
         match op {
             Op::Read { offset, length } => {
                 let (file, at) = self.place(offset, length as u64)?;
-                let mut buffer = BytesMut::zeroed(length);
-                file.read_exact_at(&mut buffer, at)?;
-                return Ok(Done::Read(buffer));
+                return read(file, at, length).map(Done::Read);
             }
             Op::Write { offset, data } => self.write(offset, &data)?,
             Op::WriteMany { writes } => writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?,
@@ -262,6 +261,19 @@ impl Files {
         let file = if in_front { self.durable_front.as_ref() } else { None }.unwrap_or(&self.durable_data);
         file.write_all_at(data.as_slice(), at)
     }
+}
+
+/// Reads into memory that is not cleared first: clearing takes nearly as long as the copy from the page cache.
+fn read(file: &File, offset: u64, length: usize) -> io::Result<BytesMut> {
+    let mut buffer = Vec::with_capacity(length);
+    while buffer.len() < length {
+        let at = offset + buffer.len() as u64;
+        if retry_on_intr(|| pread(file, spare_capacity(&mut buffer), at))? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    buffer.truncate(length);
+    Ok(Bytes::from(buffer).into())
 }
 
 /// Vectored, so that a run of blocks from many messages is one system call.

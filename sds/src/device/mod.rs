@@ -2,8 +2,8 @@
 //!
 //! The seam between the store (one thread, no blocking) and disks. Three implementations pass one suite
 //! ([`conformance`]): [`FileDevice`] on files and raw block devices, [`MemoryDevice`] whose crashes lose and tear what
-//! was not synced, and [`FaultyDevice`] which wraps either and fails on demand. [`TimedDevice`] wraps any of them. Threads do the IO today; an `io_uring`
-//! implementation fits the same trait.
+//! was not synced, and [`FaultyDevice`] which wraps either and fails on demand. [`TimedDevice`] wraps any of them. Threads do the IO; `io_uring`
+//! gained too little (`docs/MEASUREMENTS.md`).
 //!
 //! **Architecture Invariant:** nothing here knows what the bytes mean, and nothing here retries.
 

@@ -6,9 +6,11 @@
 //!
 //! Incremental: each round takes a bounded amount, so a round is short and IO goes on beside it.
 //!
-//! Late: a block that waits is often written again, or its neighbours are, and then both go in one write. So rounds begin
-//! when half of the ring is used and end at three eighths, and what is left goes while the device rests, so that a burst
+//! Late: a block that waits is often written again, or its neighbours are, and then both go in one write. So rounds run
+//! only while more than half of the ring is used, and what is left goes while the device rests, so that a burst
 //! finds an empty ring and a start has little to replay.
+//!
+//! Steady: journal writes queue behind a round's flush. So rounds are small as long as they keep the ring below five eighths.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -34,6 +36,8 @@ use crate::device::{Op, Outcome};
 
 /// Blocks of one round: a few milliseconds of writing.
 const ROUND_BYTES: usize = 16 << 20;
+/// The same of a round that is in no hurry.
+const STEADY_ROUND_BYTES: usize = 1 << 20;
 /// Rows of one round: bounds the batch (1.1 KiB each) and the time the capture takes on the data thread.
 const ROUND_KEYS: usize = 2048;
 /// Blocks of one write operation: they lie anywhere, and handing each over by itself costs more than writing it.
@@ -53,8 +57,6 @@ pub(super) struct Checkpoint {
     wanted: bool,
     /// Everything goes, however little: the store is being closed.
     forced: bool,
-    /// Above the low mark: goes on until below.
-    draining: bool,
     /// Nothing was written for a while: goes on until the ring is nearly empty.
     resting: bool,
     /// The next record's number when the owner last looked.
@@ -205,9 +207,10 @@ impl Store {
     fn start_checkpoint(&mut self) {
         let (used, bytes) = (self.ring.used(), self.ring.bytes());
         let checkpoint = &mut self.checkpoint;
-        checkpoint.draining = used > bytes / 2 || (checkpoint.draining && used > bytes / 8 * 3);
         checkpoint.resting &= used > bytes / 64;
-        let due = checkpoint.wanted || checkpoint.forced || checkpoint.draining || checkpoint.resting;
+        let hurries = checkpoint.wanted || checkpoint.forced || checkpoint.resting || used > bytes / 8 * 5;
+        let due = hurries || used > bytes / 2;
+        let round_bytes = if hurries { ROUND_BYTES } else { STEADY_ROUND_BYTES };
         let held = self.checkpoint.held && !self.pipeline.has_waiting();
         if !due || held || self.dirty.is_empty() {
             return;
@@ -225,7 +228,7 @@ impl Store {
         };
         let mut bytes = 0;
         for _ in 0..ROUND_KEYS {
-            if bytes >= ROUND_BYTES {
+            if bytes >= round_bytes {
                 break;
             }
             match self.dirty.pop_oldest() {

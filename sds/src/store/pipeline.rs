@@ -88,6 +88,8 @@ pub(super) struct Pipeline {
     pending: u64,
     groups: u64,
     grouped: u64,
+    /// Changes in the last group.
+    last_group: usize,
 }
 
 impl Pipeline {
@@ -106,6 +108,7 @@ impl Pipeline {
             pending: 0,
             groups: 0,
             grouped: 0,
+            last_group: 0,
         }
     }
 
@@ -149,14 +152,32 @@ impl Store {
     /// What became durable since the last call, and all background progress. Ready with an error once the device is out
     /// of service; after that error was returned once it stays pending, so a loop does not spin.
     pub fn poll_durable(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
+        self.poll_progress(context, false)
+    }
+
+    /// [`Self::poll_durable`] for an owner that may have more changes at hand: where [`Self::may_gather`] holds, the group waits for
+    /// [`Self::end_gathering`]. So that the owner never sleeps over such a group, this is ready, perhaps empty, when one comes about.
+    pub fn poll_gathering(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
+        self.poll_progress(context, true)
+    }
+
+    /// Starts the journal group that waits, if there is one.
+    pub fn end_gathering(&mut self) {
+        if self.may_gather() {
+            self.write_group();
+        }
+    }
+
+    fn poll_progress(&mut self, context: &mut Context<'_>, gathers: bool) -> Poll<Result<Vec<Durable>, Poison>> {
+        let was_gathering = self.may_gather();
         loop {
             while let Ok(event) = self.events.try_recv() {
                 self.take(event);
             }
-            if self.poison.is_none() {
+            if self.poison.is_none() && !(gathers && self.may_gather()) {
                 self.write_group();
             }
-            if !self.pipeline.completed.is_empty() {
+            if !self.pipeline.completed.is_empty() || (self.may_gather() && !was_gathering) {
                 let completed = std::mem::take(&mut self.pipeline.completed);
                 return Poll::Ready(Ok(completed.into_iter().map(|(pg, through)| Durable { pg, through }).collect()));
             }
@@ -172,6 +193,12 @@ impl Store {
                 Poll::Ready(None) | Poll::Pending => return Poll::Pending,
             }
         }
+    }
+
+    /// Whether a journal group could start now, and more changes are likely on their way: the last group had several.
+    pub fn may_gather(&self) -> bool {
+        let Pipeline { in_flight, journal, last_group, .. } = &self.pipeline;
+        self.poison.is_none() && in_flight.is_none() && !journal.is_empty() && *last_group > 1
     }
 
     /// [`Self::poll_durable`] as a future. Cancel-safe: what became durable is kept until it is returned.
@@ -440,6 +467,7 @@ impl Store {
         let records = (works.len() as u32, first_record);
         ring::seal(&mut buffer, &identity, at, records, self.notes.committed());
         self.pipeline.groups += 1;
+        self.pipeline.last_group = works.len();
         self.pipeline.grouped += works.len() as u64;
         self.pipeline.in_flight = Some(InFlight { at, first_record, works });
         let sender = self.sender.clone();

@@ -467,3 +467,31 @@ fn the_usual_journal_is_a_share_of_the_device_within_bounds() {
     let usual = [1_u64 << 30, 16 << 30, 1 << 40].map(|total| Geometry::usual_journal(total) / mib);
     assert_eq!(usual, [64, 256, 1024]);
 }
+
+#[test]
+fn a_group_gathers_only_after_one_with_several_changes_and_its_owner_is_told() {
+    let (_, mut store) = opened(4);
+    let mut sequence = 0;
+    let mut apply = |store: &mut Store, blocks| {
+        sequence += 1;
+        store.apply(write(pg(0), chunk(0), sequence, run(0, blocks, 1))).unwrap();
+    };
+    let is_ready = |store: &mut Store| store.poll_gathering(&mut Context::from_waker(Waker::noop())).is_ready();
+    for _ in 0..2 {
+        apply(&mut store, 1);
+        assert!(is_ready(&mut store) && store.stats().pending_changes == 0, "a lone change does not wait");
+    }
+    (0..2).for_each(|_| apply(&mut store, 1));
+    settle(&mut store);
+    let groups = store.stats().groups;
+
+    // A large write comes to the journal inside the poll, when its data is synced.
+    apply(&mut store, WHOLE);
+    assert!(!store.may_gather() && is_ready(&mut store) && store.may_gather());
+    apply(&mut store, 1);
+    assert!(!is_ready(&mut store));
+    assert_eq!(store.stats().groups, groups);
+    store.end_gathering();
+    assert!(is_ready(&mut store));
+    assert_eq!((store.stats().groups, store.stats().pending_changes), (groups + 1, 0));
+}
