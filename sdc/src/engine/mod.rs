@@ -28,7 +28,7 @@ pub mod waits;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use pflex_proto::ids::{ClusterId, DeviceId, Generation, ProcessId, SdcId, VolumeId};
@@ -105,7 +105,7 @@ pub struct Engine {
     generations: Arc<Generations>,
     operations: ledger::OperationIds,
     marks: Marks,
-    links: Mutex<HashMap<DeviceId, link::Link>>,
+    links: RwLock<HashMap<DeviceId, link::Link>>,
     waits: Arc<waits::Waits>,
     volumes: Mutex<HashMap<VolumeId, Arc<Volume>>>,
     runtime: tokio::runtime::Handle,
@@ -121,7 +121,7 @@ impl Engine {
             generations: Arc::new(Generations::new(identity)),
             operations: ledger::OperationIds::new(identity.boot),
             marks,
-            links: Mutex::default(),
+            links: RwLock::default(),
             waits: Arc::default(),
             volumes: Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
@@ -185,7 +185,11 @@ impl Engine {
 
     /// The link to a device, made when it is not there yet.
     fn link(&self, device: DeviceId) -> link::Link {
-        let mut links = self.links.lock().expect("no holder panics");
+        // Every request comes by here, so threads must not wait for one another.
+        if let Some(link) = self.links.read().expect("no holder panics").get(&device) {
+            return link.clone();
+        }
+        let mut links = self.links.write().expect("no holder panics");
         let start = || {
             link::Link::start(
                 &self.runtime,
