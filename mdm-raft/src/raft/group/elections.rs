@@ -99,7 +99,8 @@ impl Elections {
         if self.asked.is_some_and(|asked| now.duration_since(asked) < ASK) {
             return true;
         }
-        if self.asked.is_none() {
+        // A member that has just joined has no log yet, and nothing is wrong with it.
+        if self.asked.is_none() && seen.last_log_index.is_some() {
             tracing::error!(
                 "the files of this MDM are older than the cluster: they end with log entry {}, and others followed the cluster to \
                  {committed}. While another MDM may have the rest it neither leads nor votes for one that has not",
