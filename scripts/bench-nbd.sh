@@ -45,7 +45,6 @@ measure() {
     die "fio failed at $1: $(head -n 2 "$scratch/err" | tr '\n' ' ')"
   sed -n '/^{/,$p' "$scratch/out" | jq '.jobs[0] | .read.iops + .write.iops | floor'
 }
-median() { sort -n | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
 
 printf '%-13s %9s %9s %6s\n' job pflex nbdkit ratio
 failed=0

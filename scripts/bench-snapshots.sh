@@ -42,7 +42,6 @@ on_ceph() {
 }
 run() { if [ "$system" = pflex ]; then on_pflex "$@"; else on_ceph "$@"; fi >/dev/null; }
 timed_ms() { local start=${EPOCHREALTIME/[.,]/}; run "$@"; echo $(((${EPOCHREALTIME/[.,]/} - start) / 1000)); }
-median() { sort -n | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
 ratio() { awk -v a="$1" -v b="$2" 'BEGIN { printf "%.2f (%d / %d)", a / b, a, b }'; }
 row() { printf '%-6s %-58s %-24s %s\n' "$system" "$@"; }
 

@@ -91,14 +91,14 @@ for round in $(seq "$rounds"); do
   done
 done
 
-median() { awk -v job="$1" -v plane="$2" -v field="$3" '$1 == job && $2 == plane { print $field }' "$dir/all" | sort -n | awk '{ v[NR] = $1 } END { print v[int((NR + 1) / 2)] }'; }
+median_of() { awk -v job="$1" -v plane="$2" -v field="$3" '$1 == job && $2 == plane { print $field }' "$dir/all" | median; }
 printf '%-13s %-10s %10s %6s %10s\n' job data_plane iops ratio p99_us
 for job in "${jobs[@]}"; do
-  plain=$(median "$job" plain 3)
+  plain=$(median_of "$job" plain 3)
   for plane in plain tls integrity; do
-    iops=$(median "$job" "$plane" 3)
+    iops=$(median_of "$job" "$plane" 3)
     printf '%-13s %-10s %10s %6s %10s\n' "$job" "$plane" "$iops" "$(awk -v a="$iops" -v b="$plain" 'BEGIN { printf "%.2f", a / b }')" \
-      "$(median "$job" "$plane" 4)"
+      "$(median_of "$job" "$plane" 4)"
   done
 done
 

@@ -12,6 +12,9 @@ say() { printf '%s\n' "$*" >&2; }
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 has() { command -v "$1" >/dev/null 2>&1; }
 
+# The median of the numbers on stdin, one a line.
+median() { sort -n | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
+
 # Milliseconds of a clock that only counts up, so that a corrected wall clock cannot bend a measured time.
 now_ms() { local up; read -r up _ </proc/uptime; echo $((10#${up/./} * 10)); }
 
