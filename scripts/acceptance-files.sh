@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
 # A check of acceptance.sh: a file system on a volume lives through ten orderly restarts of the client that serves it.
 
 # Writes files, each synced and then noted with its checksum, until told to stop; ends with a failure if one fails.

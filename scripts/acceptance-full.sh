@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
 # A check of acceptance.sh: file systems larger than their pool are filled until it has no room; then files can be deleted, and
 # writing goes on.
 
@@ -6,7 +6,7 @@
 full_write() {
   files=0
   : >"$cluster_dir/written"
-  while [ $files -lt 1000 ]; do
+  while [ "$files" -lt 1000 ]; do
     head -c 8388608 /dev/urandom >"$cluster_dir/new"
     dd if="$cluster_dir/new" of="$disk_root/fs/$files" bs=1M conv=fsync status=none 2>"$cluster_dir/dd.err" || break
     (cd "$cluster_dir" && sha256sum new) | sed "s/new/$files/" >>"$cluster_dir/written"

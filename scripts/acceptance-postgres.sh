@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
 # A check of acceptance.sh: a PostgreSQL on a volume, under pgbench, while every process of the cluster is restarted, in order
 # and by SIGKILL, one after the other, and all of them are killed at once in the end.
 #
@@ -59,6 +59,7 @@ check_postgres() {
   sql 'update pgbench_accounts set abalance = 1 where aid = 7'
   if postgres_sums 2>/dev/null; then fail "does not see that an account has money from nowhere"; fi
   sql 'update pgbench_accounts set abalance = 0 where aid = 7'
+  # shellcheck disable=SC2094  # pgbench is the program, and the name of its log
   (cd "$disk_root/log" && as_postgres env -C "$disk_root/log" pgbench -h "$postgres_socket" -n -c 4 -T 7200 --log postgres >pgbench 2>&1) & postgres_load=$!
   postgres_goes_on "before anything happened"
   began=$(now_ms)

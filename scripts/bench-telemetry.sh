@@ -3,6 +3,7 @@
 # short turns, one after the other. Prints the median of each, and the median of what a turn with telemetry lost against the turn
 # beside it, with its standard error; first in requests a second, then in CPU time for each.
 # usage: bench-telemetry.sh [--seconds 2] [--rounds 40] [JOB...]   jobs: write4k-qd1 write4k-qd32 read4k-qd32
+# shellcheck disable=SC2030,SC2031  # each cluster has its own subshell on purpose
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/cluster.sh"

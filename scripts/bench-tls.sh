@@ -23,6 +23,7 @@ pflex=${PFLEX:-$target_dir/release/pflex}
 
 mkdir -p "$target_dir/scratch"
 dir=$(mktemp -d "$target_dir/scratch/tls.XXXXXX")
+status=0
 trap 'status=$?; kill $(jobs -p) 2>/dev/null || true; wait; [ $status != 0 ] || rm -rf "$dir"; exit $status' EXIT
 export HOME=$dir PFLEX_MDM=10.99.0.1:8001 PFLEX_TLS=$dir/tls
 ip link set lo up

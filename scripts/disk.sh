@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
 # A volume as a disk of this host, for programs that know nothing of NBD: qemu-storage-daemon connects to it, again and again if
 # need be, and offers it as a file (FUSE); a loop device makes a disk of the file. Sourced after cluster.sh. Needs root.
 #

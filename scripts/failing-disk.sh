@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
 # A disk of this host that fails when told to, as a second one of a storage server: a loop device over a file that nbdkit serves from
 # memory, every read and write of it with EIO while `failing_disk_fail` says so. Sourced after cluster.sh. Needs root.
 

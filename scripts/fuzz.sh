@@ -22,7 +22,7 @@ triple=$(rustc -vV | sed -n 's/^host: //p')
 coverage="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters
   -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1"
 say "fuzz: compiling"
-RUSTFLAGS=$(echo $coverage) cargo build --quiet --manifest-path fuzz/Cargo.toml --target "$triple" --target-dir "$target_dir/fuzz/build"
+RUSTFLAGS=$(xargs <<<"$coverage") cargo build --quiet --manifest-path fuzz/Cargo.toml --target "$triple" --target-dir "$target_dir/fuzz/build"
 
 for target in "${targets[@]}"; do
   corpus=$target_dir/fuzz/corpus/$target

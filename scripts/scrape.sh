@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
 # A Prometheus that scrapes the cluster of this script and raises the project's alerts, each at once instead of after its time.
 # Sourced after cluster.sh and telemetry-tools.sh.
 

@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
 # One more disk of a storage server that is slow, or has no space, when told to: a file in a file system of its own, which freezes for
 # moments, or which something else fills. Sourced after cluster.sh. Needs root.
 
