@@ -2,7 +2,7 @@
 provides the hosts, breaks them, and checks after each section that the cluster is whole and the application's data is right."""
 import re
 
-from lab import ROOT, Host, run, say
+from lab import ROOT, Host, eventually, run, say
 from load import Load
 
 
@@ -17,11 +17,15 @@ class Guide:
         say(f"guide: {title}")
         printed = "\n".join(self.host.run("set -x\n" + block) for block in self.left.pop(title))
         self.host.wait("pflex status --check")
+        # A new MDM is listed up to a second after it has become a member.
+        eventually(lambda: self.check_members(hosts))
+        return printed
+
+    def check_members(self, hosts):
         found = sorted(row["address"] for row in self.host.ask("health") if row["kind"] in ("mdm", "sds"))
         assert found == sorted(f"{host.address}:{port}" for host in hosts for port in (8001, 9200)), found
         roles = sorted(member["role"] for member in self.host.ask("cluster status")["members"])
         assert roles == ["follower", "follower", "leader"], roles
-        return printed
 
 
 def test(lab):
