@@ -52,38 +52,49 @@ job() {
   sed -n '/^{/,$p' "$cluster_dir/job.json" | jq ".jobs[0].$1$3 | floor"
 }
 
+# Runs a command on a twin of the volume that never gets a snapshot. The two take turns, because the speed of a machine drifts.
+on_twin() { local image=$image-twin; "$@"; }
+fill() { run create; run fio --rw=write --bs=1m --iodepth=4 --size="${written}m"; }
+# So that the checkpoints of one job do not slow the next.
+rest() { sleep 3; }
+
 measure() {
-  local p99='.clat_ns.percentile["99.000000"] / 1000' reads writes quiet now n load
-  run create
-  run fio --rw=write --bs=1m --iodepth=4 --size="${written}m"
-  quiet=$(job write 8 "$p99") reads=$(job read 32 .iops) writes=$(job write 32 .iops)
+  local p99='.clat_ns.percentile["99.000000"] / 1000' quiet now n load with=$cluster_dir/with without=$cluster_dir/without
+  fill
+  on_twin fill
 
-  run snapshot s1
-  now=$(job write 32 .iops)
-  row "4 KiB random writes/s, right after a snapshot / before" "$(ratio "$now" "$writes")" "0.6 or more"
+  for n in 1 2 3; do
+    on_twin job write 32 .iops >&3; rest
+    run snapshot "s$n"
+    job write 32 .iops; rest
+  done >"$with" 3>"$without"
+  row "4 KiB random writes/s, right after a snapshot / without" "$(ratio "$(median <"$with")" "$(median <"$without")")" "0.6 or more"
 
+  quiet=$(on_twin job write 8 "$p99"); rest
   job write 8 "$p99" >"$cluster_dir/p99" &
   load=$!
-  now=$(for n in 2 3 4 5 6; do sleep "$(awk "BEGIN { print $seconds / 7 }")"; timed_ms snapshot "s$n"; done | median)
+  now=$(for n in 4 5 6 7 8; do sleep "$(awk "BEGIN { print $seconds / 7 }")"; timed_ms snapshot "s$n"; done | median)
   wait "$load"
   row "snapshot under load, ms, median of 5" "$now" "under 50"
   row "p99 of writes in us, with these snapshots / without" "$(ratio "$(cat "$cluster_dir/p99")" "$quiet")" "2 or less"
 
   # Each further layer gets about four blocks of every MiB.
-  for n in $(seq 7 "$layers"); do
+  for n in $(seq 9 "$layers"); do
     run fio --rw=randwrite --bs=4k --iodepth=32 --size="${written}m" --number_ios=$((4 * written)) --randrepeat=0 --randseed="$n"
     run snapshot "s$n"
   done
-  now=$(job read 32 .iops)
-  row "4 KiB random reads/s, through $layers layers / none" "$(ratio "$now" "$reads")" "0.9 or more"
+  rest
+  for n in 1 2 3 4 5; do on_twin job read 32 .iops >&3; job read 32 .iops; done >"$with" 3>"$without"
+  row "4 KiB random reads/s, through $layers layers / none" "$(ratio "$(median <"$with")" "$(median <"$without")")" "0.9 or more"
 
   now=$(for n in 1 2 3 4 5; do timed_ms clone "s$layers"; run delete-clone; done | median)
   row "clone, ms, median of 5" "$now" "under 100"
   run delete
+  on_twin run delete
 }
 
-# Sparse files, large enough for the pool to promise 2 TiB.
-cluster_start bench-snapshots 22640 --device-size 320GiB
+# Sparse files, large enough for the pool to promise 3 TiB.
+cluster_start bench-snapshots 22640 --device-size 480GiB
 system=system; row measure result goal
 system=pflex; measure
 if [ -n "$ceph_pool" ]; then system=ceph; measure; fi
