@@ -84,7 +84,8 @@ measure() {
     run snapshot "s$n"
   done
   rest
-  for n in 1 2 3 4 5; do on_twin job read 32 .iops >&3; job read 32 .iops; done >"$with" 3>"$without"
+  # Many short turns: the difference is smaller than that between two runs of the same job.
+  for n in $(seq 21); do seconds=1 on_twin job read 32 .iops >&3; seconds=1 job read 32 .iops; done >"$with" 3>"$without"
   row "4 KiB random reads/s, through $layers layers / none" "$(ratio "$(median <"$with")" "$(median <"$without")")" "0.9 or more"
 
   now=$(for n in 1 2 3 4 5; do timed_ms clone "s$layers"; run delete-clone; done | median)
