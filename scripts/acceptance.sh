@@ -165,7 +165,6 @@ filled() {
   fio --name=fill --ioengine=nbd --uri="$(nbd_uri load)" --rw=write --bs=1m --iodepth=4 --size=512m --output=/dev/null ||
     fail "the volume cannot be filled"
 }
-median() { printf '%s\n' "$@" | sort -n | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
 
 check_tail() {
   local part=$((seconds / 3 > 6 ? seconds / 3 : 6)) quiet=() killed=() us most longest=0 a b
@@ -180,7 +179,7 @@ check_tail() {
     process_start "$victim"
     wait_for 60 "status --check" "$pflex" status --check || fail "not healthy after $victim was started again"
   done
-  a=$(median "${quiet[@]}") b=$(median "${killed[@]}")
+  a=$(printf '%s\n' "${quiet[@]}" | median) b=$(printf '%s\n' "${killed[@]}" | median)
   verdict="p99.9 with the leader killed $b us (${killed[*]}), without $a us (${quiet[*]}), longest write with a kill $longest ms"
   [ "$b" -le $((2 * a)) ] || fail "$verdict"
   pass "$verdict"
