@@ -14,5 +14,11 @@ trap '"$pflex" down --dir $dir &>/dev/null; rm -rf $dir "$XDG_CONFIG_HOME"' EXIT
 qemu-io -f raw -c 'write -P 0x42 1M 3M' -c 'write -P 0x43 2M 4k' "nbd://127.0.0.1:$((8005 + $3))/demo" >/dev/null
 # The first release had no users.
 if "$pflex" user create --help &>/dev/null; then echo sample-password | "$pflex" user create ada --role operator --password-stdin; fi
+# Since 0.2.0. The write after the snapshot makes a second layer.
+if [ "$("$pflex" --version | cut -d' ' -f2)" != 0.1.0 ]; then
+  "$pflex" snapshot create demo@released
+  "$pflex" volume map demo@released sdc1
+  qemu-io -f raw -c 'write -P 0x45 3M 4k' "nbd://127.0.0.1:$((8005 + $3))/demo" >/dev/null
+fi
 "$pflex" down --dir $dir
 tar --sparse --hole-detection=raw --sort=name --exclude=log --exclude='LOG*' -czf "$root/tests/released/$2.tar.gz" -C $dir .

@@ -32,17 +32,22 @@ fn unpack(sample: &str, into: &Path) {
 
 #[test]
 fn a_cluster_of_the_first_release_goes_on() {
-    goes_on("15f8ebe", 4_351, "");
+    goes_on("15f8ebe", 4_351, "", "0.1.0");
 }
 
 #[test]
 fn a_cluster_of_the_first_build_with_users_goes_on() {
-    goes_on("c8eaa07", 4_321, "ada\n");
+    goes_on("c8eaa07", 4_321, "ada\n", "0.1.0");
+}
+
+#[test]
+fn a_cluster_of_the_last_build_without_snapshots_goes_on() {
+    goes_on("5d8332d", 4_381, "ada\n", "0.1.0");
 }
 
 #[test]
 fn a_cluster_of_the_last_release_goes_on() {
-    goes_on("5d8332d", 4_381, "ada\n");
+    goes_on("bdfb0c3", 4_291, "ada\n", "0.2.0");
 }
 
 struct Sample {
@@ -72,7 +77,7 @@ impl Drop for Sample {
 
 /// The sample has all that it had, takes today's formats, and has all of it again after a restart. Its port offset is below those of
 /// the other tests.
-fn goes_on(commit: &str, port_offset: u16, users: &str) {
+fn goes_on(commit: &str, port_offset: u16, users: &str, release: &str) {
     let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
     unpack(&format!("{commit}.tar.gz"), sample.dir.path());
     let start_and_compare = |export: &str, written: &[u8]| {
@@ -88,8 +93,12 @@ fn goes_on(commit: &str, port_offset: u16, users: &str) {
     let mut written = vec![0; 5 * MIB];
     written[MIB..4 * MIB].fill(0x42);
     written[2 * MIB..2 * MIB + 4096].fill(0x43);
+    if release != "0.1.0" {
+        start_and_compare("demo@released", &written);
+        written[3 * MIB..3 * MIB + 4096].fill(0x45);
+    }
     let mut disk = start_and_compare("demo", &written);
-    sample.expect(0, "cluster upgrade-check --to 0.1.0 --wait");
+    sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));
 
     sample.expect(0, "snapshot create demo@upgraded");
     sample.expect(0, "volume map demo@upgraded sdc1");

@@ -1,6 +1,6 @@
 """A cluster of the previous release goes to this one and back, host by host, under verified load, as docs/upgrades.md says.
 
-The previous release has no package: its daemons run from /opt under units of the operator's, as root.
+The daemons of the previous release run as a copied binary, from /opt under units of the operator's, as root.
 """
 import os, re
 
@@ -85,16 +85,26 @@ def test(lab):
             # The other release must read a Raft snapshot of this one, too.
             first.run("pflex cluster snapshot")
 
-        # Once more, now with the client first, and on to a feature that closes the way back.
+        # Once more, now with the client first, and on to a snapshot. Only 0.1.0 lacks their format.
         for host in (app, first, second):
             cluster.switch(host, cluster.new, load)
-        assert "older build" in first.run("pflex snapshot create db@early", 4)
-        third.run("systemctl stop old-mdm")
-        assert "older build" in first.run("pflex snapshot create db@early", 4), "a member that is down was overlooked"
-        start_old(third, "mdm")
-        cluster.switch(third, cluster.new, load)
-        first.run(f"pflex cluster upgrade-check --to {cluster.old} --wait")
-        eventually(lambda: first.run("pflex snapshot create db@upgraded"), 30)
-        assert re.search("formats +blocks", first.run(f"pflex cluster upgrade-check --to {cluster.old} --wait", 4))
+        if cluster.old == "0.1.0":
+            snapshots_close_the_way_back(cluster, load)
+        else:
+            eventually(lambda: first.run("pflex snapshot create db@mixed"), 30)
+            cluster.switch(third, cluster.new, load)
+            cluster.switch(first, cluster.old, load)
         load.goes_on()
         first.run("pflex pool scrub default --wait --timeout 5m")
+
+
+def snapshots_close_the_way_back(cluster, load):
+    first, _, third = cluster.servers
+    assert "older build" in first.run("pflex snapshot create db@early", 4)
+    third.run("systemctl stop old-mdm")
+    assert "older build" in first.run("pflex snapshot create db@early", 4), "a member that is down was overlooked"
+    start_old(third, "mdm")
+    cluster.switch(third, cluster.new, load)
+    first.run(f"pflex cluster upgrade-check --to {cluster.old} --wait")
+    eventually(lambda: first.run("pflex snapshot create db@upgraded"), 30)
+    assert re.search("formats +blocks", first.run(f"pflex cluster upgrade-check --to {cluster.old} --wait", 4))
