@@ -109,16 +109,17 @@ impl MeteredBackend {
         self.cipher.as_ref().map_or(Ok(()), |cipher| cipher.check(range))
     }
 
-    async fn timed<T>(
+    /// Takes a function, because a future that is passed in would be stored twice and copied with every request.
+    async fn timed<T, F: Future<Output = Result<T, IoError>>>(
         &self,
         what: &'static str,
         ByteRange { offset, length }: ByteRange,
         all: &Histogram,
-        request: impl Future<Output = Result<T, IoError>>,
+        request: impl FnOnce() -> F,
     ) -> Result<T, IoError> {
         let began = Instant::now();
         let span = trace::is_on().then(|| Started::server_since(None, began));
-        let outcome = Context::scope_of(span.as_ref().map(Started::context), request).await;
+        let outcome = Context::scope_of(span.as_ref().map(Started::context), request()).await;
         let took = began.elapsed();
         all.record(took);
         self.volume.volume().statistics().longest_stall_us.fetch_max(took.as_micros() as u64, Ordering::Relaxed);
@@ -148,7 +149,7 @@ impl BlockBackend for MeteredBackend {
 
     async fn read(&self, range: ByteRange) -> Result<Payload, IoError> {
         self.check(range)?;
-        let stored = self.timed("nbd read", range, &self.usage.reads, self.volume.read(range)).await?;
+        let stored = self.timed("nbd read", range, &self.usage.reads, || self.volume.read(range)).await?;
         Ok(match &self.cipher {
             Some(cipher) => cipher.open(range.offset, stored),
             None => stored,
@@ -161,22 +162,22 @@ impl BlockBackend for MeteredBackend {
             Some(cipher) => cipher.seal(offset, data)?,
             None => data,
         };
-        self.timed("nbd write", range, &self.usage.writes, self.volume.write(offset, data, durability)).await
+        self.timed("nbd write", range, &self.usage.writes, || self.volume.write(offset, data, durability)).await
     }
 
     async fn flush(&self) -> Result<(), IoError> {
         let nothing = ByteRange { offset: ByteOffset(0), length: ByteCount(0) };
-        self.timed("nbd flush", nothing, &self.usage.flushes, self.volume.flush()).await
+        self.timed("nbd flush", nothing, &self.usage.flushes, || self.volume.flush()).await
     }
 
     async fn trim(&self, range: ByteRange, durability: Durability) -> Result<(), IoError> {
         self.check(range)?;
-        self.timed("nbd trim", range, &self.usage.writes, self.volume.trim(range, durability)).await
+        self.timed("nbd trim", range, &self.usage.writes, || self.volume.trim(range, durability)).await
     }
 
     async fn write_zeroes(&self, range: ByteRange, options: ZeroOptions) -> Result<(), IoError> {
         self.check(range)?;
-        self.timed("nbd zero", range, &self.usage.writes, self.volume.write_zeroes(range, options)).await
+        self.timed("nbd zero", range, &self.usage.writes, || self.volume.write_zeroes(range, options)).await
     }
 
     async fn cache(&self, range: ByteRange) -> Result<(), IoError> {

@@ -415,17 +415,16 @@ impl<G: Gate> VolumeBackend<G> {
                 let data = if data.is_empty() { Bytes::new() } else { data.slice(taken..taken + part.length as usize) };
                 taken += part.length as usize;
                 let fua = durability == Durability::Stable;
-                write::PartOfWrite::new(&ticket, nth, part, kind, fua, data).run(allowed)
+                write::PartOfWrite::new(&ticket, nth, part, kind, fua, data)
             });
-            match (count, writes.next()) {
-                (1, Some(write)) => write.await,
-                (_, first) => {
-                    let writes = stream::iter(first.into_iter().chain(writes)).buffer_unordered(PARTS_AT_ONCE);
-                    writes.try_for_each(|()| future::ready(Ok(()))).await
-                }
+            if count == 1 {
+                return writes.next().expect("there is one").run(allowed).await;
             }
-        };
-        volume.count(outcome.await, &volume.statistics.writes, &volume.statistics.written_bytes, range.length)
+            let writes = stream::iter(writes.map(|write| write.run(allowed))).buffer_unordered(PARTS_AT_ONCE);
+            writes.try_for_each(|()| future::ready(Ok(()))).await
+        }
+        .await;
+        volume.count(outcome, &volume.statistics.writes, &volume.statistics.written_bytes, range.length)
     }
 
     /// The parts of a range and their number.
