@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
 use super::budget::{Account, Budget};
-use super::busy_poll::{BusyPoll, poll_again};
 use super::handshake::{Agreed, Tls};
 use super::negotiation::{Negotiated, negotiate};
 use super::reply::{Failure, Reply};
@@ -36,6 +35,7 @@ use super::request::{self, Answer, Command, Parsed, Request};
 use super::wire::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation};
 use crate::block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload};
 use crate::buffers::{Output, poll_fill};
+use crate::busy_poll::{BusyPoll, poll_again};
 
 /// Requests of one connection that run at the same time. Clients keep at most 64 to 128 in flight.
 const MAX_REQUESTS: usize = 512;

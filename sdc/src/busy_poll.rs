@@ -14,9 +14,9 @@ use pflex_common::clock::MonotonicTime;
 /// So many long waits in a row, and the next one is slept from its beginning.
 const VAIN: u8 = 3;
 
-/// Whether one connection looks again. Pure: the time is passed in.
+/// Whether one NBD connection, or one thread that calls the library, looks again. Pure: the time is passed in.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct BusyPoll {
+pub struct BusyPoll {
     /// How long it looks at most; zero is never.
     most: Duration,
     waiting_since: Option<MonotonicTime>,
@@ -24,22 +24,23 @@ pub(super) struct BusyPoll {
 }
 
 impl BusyPoll {
-    pub(super) fn new(most: Duration) -> Self {
+    /// Looks again for up to `most` of each wait.
+    pub fn new(most: Duration) -> Self {
         Self { most, waiting_since: None, vain: 0 }
     }
 
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         !self.most.is_zero()
     }
 
     /// There is nothing to do: whether to look again at once. A wait shorter than `most` makes the next one be looked through too.
-    pub(super) fn looks_again(&mut self, now: MonotonicTime) -> bool {
+    pub fn looks_again(&mut self, now: MonotonicTime) -> bool {
         let since = *self.waiting_since.get_or_insert(now);
         self.vain < VAIN && now.since(since) < self.most
     }
 
     /// Something came.
-    pub(super) fn came(&mut self, now: MonotonicTime) {
+    pub fn came(&mut self, now: MonotonicTime) {
         if let Some(since) = self.waiting_since.take() {
             self.vain = if now.since(since) <= self.most { 0 } else { VAIN.min(self.vain + 1) };
         }
@@ -47,7 +48,7 @@ impl BusyPoll {
 }
 
 /// Has this task polled again after one look at the sockets. Every other task and thread that could run goes first.
-pub(super) fn poll_again(context: &mut Context<'_>) {
+pub(crate) fn poll_again(context: &mut Context<'_>) {
     // Its first poll puts the task behind the runtime's next look at its sockets.
     let _pending = pin!(tokio::task::yield_now()).poll(context);
     std::thread::yield_now();
