@@ -35,6 +35,8 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 /// Reads up to this size are tried without a thread when the bytes may be in the page cache; larger ones would hold up
 /// the data thread for longer than a hand-over costs.
 const INLINE_BYTES: usize = 128 << 10;
+/// Units with ended reads that may stay in [`Readers`], so that it is not pruned at each read.
+const UNPRUNED_UNITS: usize = 32;
 
 /// A read on its way. Dropping it is fine; the device finishes regardless.
 #[derive(Debug)]
@@ -94,6 +96,8 @@ impl Drop for Reader {
 #[derive(Default)]
 pub(super) struct Readers {
     of_unit: BTreeMap<UnitId, Vec<Weak<Reader>>>,
+    /// With so many units, those whose reads have ended are forgotten.
+    prune_at: usize,
 }
 
 impl Readers {
@@ -113,6 +117,10 @@ impl Readers {
     }
 
     fn add(&mut self, unit: UnitId, reader: &Arc<Reader>) {
+        if self.of_unit.len() >= self.prune_at {
+            self.of_unit.retain(|_, readers| readers.iter().any(|reader| reader.strong_count() > 0));
+            self.prune_at = 2 * self.of_unit.len() + UNPRUNED_UNITS;
+        }
         let readers = self.of_unit.entry(unit).or_default();
         readers.retain(|reader| reader.strong_count() > 0);
         readers.push(Arc::downgrade(reader));
@@ -157,7 +165,7 @@ impl Store {
         }
         let pin = self.pin(unit, blocks);
         let (sender, receiver) = oneshot::channel();
-        // Checksums are computed on the device's thread: the data thread only hands on.
+        // Checksums are computed in the completion: for a large read that is on the device's thread.
         let done = move |outcome| {
             let result = match outcome {
                 Ok(Done::Read(buffer)) => job.finish(buffer),
@@ -242,5 +250,21 @@ impl Job {
             Bytes::from([&assemble(before)[..], &buffer, &assemble(after)].concat())
         };
         Ok(ReadData { data, checksums: self.checksums, version: self.version })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_a_whole_device_leaves_only_the_running_reads_behind() {
+        let reader =
+            || Arc::new(Reader { blocks: BlockSet::EMPTY, awaited: Arc::default(), sender: Store::events().0 });
+        let (mut readers, running) = (Readers::default(), reader());
+        readers.add(UnitId(0), &running);
+        (1..10_000).for_each(|unit| readers.add(UnitId(unit), &reader()));
+        assert!(readers.of_unit.len() <= 2 + UNPRUNED_UNITS, "{} units", readers.of_unit.len());
+        assert!(readers.are_reading(UnitId(0), None, &AtomicBool::new(false)));
     }
 }
