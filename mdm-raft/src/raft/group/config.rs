@@ -18,7 +18,11 @@ const ELECTION_MAX_MS: u64 = 500;
 /// twice the longest election timeout.
 const QUORUM_LOSS_PROBE_MS: u64 = 2_000;
 const INSTALL_SNAPSHOT_MS: u64 = 10 * 60 * 1_000;
-const SNAPSHOT_AFTER_ENTRIES: u64 = 10_000;
+/// A snapshot flushes every table, and a busy group should not do that each second. The price is a longer log, which a start
+/// checks whole. It applies only what `state.db` lacks.
+const SNAPSHOT_AFTER_ENTRIES: u64 = 50_000;
+/// The most entries before a snapshot that stay in the log.
+const KEPT_ENTRIES: u64 = 5_000;
 /// Proposals openraft holds; `PROPOSALS` bounds them before.
 const API_QUEUE: u64 = 8_192;
 
@@ -31,7 +35,7 @@ pub struct GroupConfig {
     pub node: MdmId,
     /// The Raft port.
     pub listen: SocketAddr,
-    /// Entries between two snapshots. Half as many stay in the log for members that lag a little.
+    /// Entries between two snapshots. Up to half as many stay in the log for members that lag a little.
     pub snapshot_after: u64,
     /// Proposals in flight at a time.
     pub proposals: usize,
@@ -62,6 +66,7 @@ impl GroupConfig {
     }
 
     pub(super) fn openraft(&self) -> Result<openraft::Config, openraft::ConfigError> {
+        let kept = KEPT_ENTRIES.min(self.snapshot_after / 2);
         let config = openraft::Config {
             cluster_name: self.cluster.to_string(),
             heartbeat_interval: HEARTBEAT_MS,
@@ -73,8 +78,8 @@ impl GroupConfig {
             enable_leader_restore: Some(false),
             install_snapshot_timeout: INSTALL_SNAPSHOT_MS,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
-            max_in_snapshot_log_to_keep: self.snapshot_after / 2,
-            purge_batch_size: (self.snapshot_after / 8).max(1),
+            max_in_snapshot_log_to_keep: kept,
+            purge_batch_size: (kept / 4).max(1),
             // Above the snapshot threshold, or a snapshot sent would be behind by the time it arrives.
             replication_lag_threshold: self.snapshot_after * 2,
             api_channel_size: Some(API_QUEUE),
