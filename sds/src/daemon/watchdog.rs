@@ -1,7 +1,7 @@
 //! Notices a data thread that has stopped turning its loop: not dead (a panic ends the process), but hung in a system call or
 //! an endless loop. Its device would look healthy for ever, because others send the beats.
 //!
-//! The loop counts its turns, one each 50 ms at least, whatever the disk does: disk IO is on other threads, so a slow disk
+//! The loop counts its turns, one each 50 ms at least, whatever the disk does: it waits for no disk IO, so a slow disk
 //! does not stop it. Only [`HUNG`] without a turn, watched all the time, makes a device unhealthy; a watcher that was away
 //! itself (a stopped process, a machine that slept) starts over. A device that turns again is healthy again.
 

@@ -18,15 +18,17 @@
 use std::{
     fs::{File, OpenOptions},
     io::{self, IoSlice, IoSliceMut, Seek, SeekFrom, Write},
+    num::NonZeroU64,
+    os::fd::AsRawFd as _,
     os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use bytes::{Bytes, BytesMut};
 use rustix::{
     buffer::spare_capacity,
-    fs::{FallocateFlags, FlockOperation, fallocate, flock},
+    fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock},
     io::{Errno, ReadWriteFlags, pread, preadv2, pwritev, retry_on_intr},
 };
 
@@ -34,6 +36,7 @@ use super::{
     AlignedBuffer, Completion, Device, DeviceError, Done, Op, Outcome, ground,
     lane::{Job, Lane},
     total,
+    uring::UringDevice,
 };
 
 /// Threads that read: enough to keep a solid-state disk's queue busy.
@@ -74,6 +77,8 @@ pub struct FileDevice {
     writes: Lane,
     /// Syncs have their own thread: one takes milliseconds and data writes go on beside it.
     syncs: Lane,
+    /// Offsets and lengths for [`Device::evict_after_sync`]: at most one for each write since the last sync.
+    unwanted: Mutex<Vec<(u64, u64)>>,
 }
 
 impl FileDevice {
@@ -108,6 +113,7 @@ impl FileDevice {
             reads: start("read", READ_THREADS)?,
             writes: start("write", WRITE_THREADS)?,
             syncs: start("sync", 1)?,
+            unwanted: Mutex::default(),
             files,
         })
     }
@@ -122,6 +128,22 @@ impl FileDevice {
     /// Whether durable writes bypass the page cache.
     pub fn is_direct(&self) -> bool {
         self.files.direct
+    }
+
+    /// Another descriptor of the data file, which does not hold its lock.
+    pub(super) fn data_file(&self) -> io::Result<File> {
+        self.files.data.try_clone()
+    }
+
+    /// Evicts after the completion, so that no acknowledgement waits for it.
+    fn sync(&self, done: Completion) {
+        let unwanted = std::mem::take(&mut *self.unwanted.lock().unwrap_or_else(PoisonError::into_inner));
+        let files = Arc::clone(&self.files);
+        let done = move |outcome| {
+            done(outcome);
+            unwanted.into_iter().for_each(|(offset, length)| files.evict(offset, length));
+        };
+        self.syncs.push((Op::Sync, Box::new(done)));
     }
 }
 
@@ -146,7 +168,7 @@ impl Device for FileDevice {
             Op::Read { .. } => &self.reads,
             Op::Write { .. } | Op::WriteMany { .. } | Op::Allocate { .. } | Op::Discard { .. } => &self.writes,
             Op::WriteDurable { .. } => &self.journal,
-            Op::Sync => &self.syncs,
+            Op::Sync => return self.sync(done),
         };
         lane.push((op, done));
     }
@@ -155,6 +177,14 @@ impl Device for FileDevice {
         let Ok((file, at)) = self.files.place(offset, buffer.len() as u64) else { return false };
         let length = buffer.len();
         preadv2(file, &mut [IoSliceMut::new(buffer)], at, ReadWriteFlags::NOWAIT).is_ok_and(|read| read == length)
+    }
+
+    fn evict_after_sync(&self, offset: u64, length: u64) {
+        self.unwanted.lock().unwrap_or_else(PoisonError::into_inner).push((offset, length));
+    }
+
+    fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {
+        Ok(Arc::new(UringDevice::start(self)?))
     }
 }
 
@@ -175,14 +205,15 @@ struct Files {
 impl Files {
     fn open(config: &FileConfig) -> io::Result<Self> {
         let mut data = OpenOptions::new().read(true).write(true).open(&config.path)?;
-        lock(&data)?;
+        let (durable_data, data_direct) = open_durable(&config.path)?;
+        // Not on `data`: a read in an `io_uring` keeps that open beyond a kill, and would keep the next process out.
+        lock(&durable_data)?;
         let is_block = data.metadata()?.file_type().is_block_device();
         if !is_block && let Err(error) = ground::own_blocks(&data) {
             let path = config.path.display();
             tracing::warn!(%path, %error, "a copy of the device file shares blocks with it, and there is no space to part them");
         }
         let data_bytes = data.seek(SeekFrom::End(0))?;
-        let (durable_data, data_direct) = open_durable(&config.path)?;
         let (mut front, mut durable_front, mut front_bytes, mut direct) = (None, None, 0, data_direct);
         if let Some(path) = &config.journal_path {
             let mut file = OpenOptions::new().read(true).write(true).open(path)?;
@@ -223,7 +254,11 @@ impl Files {
                 return read(file, at, length).map(Done::Read);
             }
             Op::Write { offset, data } => self.write(offset, &data)?,
-            Op::WriteMany { writes } => writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?,
+            Op::WriteMany { writes } => {
+                writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?;
+                // Each handle is told of a failed writeback once, and the syncs of `data` must not miss it.
+                write_back(&self.durable_data)?;
+            }
             Op::WriteDurable { offset, data } => self.write_durable(offset, &data)?,
             Op::Sync => {
                 // Only data needs it; the front is written durably or not at all.
@@ -253,6 +288,13 @@ impl Files {
     fn write(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
         let (file, at) = self.place(offset, total(data))?;
         write_pieces(file, at, data)
+    }
+
+    /// The kernel drops only clean pages, so this cannot lose a later write. A failure costs nothing but memory.
+    fn evict(&self, offset: u64, length: u64) {
+        if let Ok((file, at)) = self.place(offset, length) {
+            let _ = fadvise(file, at, NonZeroU64::new(length), Advice::DontNeed);
+        }
     }
 
     fn write_durable(&self, offset: u64, data: &AlignedBuffer) -> io::Result<()> {
@@ -290,6 +332,19 @@ fn write_pieces(file: &File, mut offset: u64, pieces: &[Bytes]) -> io::Result<()
         }
     }
     Ok(())
+}
+
+/// Sends the dirty pages of a file to the disk and waits for them, without flushing the disk's cache.
+#[expect(unsafe_code, reason = "rustix has no sync_file_range")]
+fn write_back(file: &File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the call takes no pointer, and the descriptor is open while it is borrowed.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    // Where a sandbox lacks or forbids the call, the next sync does all the work.
+    if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) { Ok(()) } else { Err(error) }
 }
 
 fn lock(file: &File) -> io::Result<()> {

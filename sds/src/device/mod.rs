@@ -2,10 +2,10 @@
 //!
 //! The seam between the store (one thread, no blocking) and disks. Three implementations pass one suite
 //! ([`conformance`]): [`FileDevice`] on files and raw block devices, [`MemoryDevice`] whose crashes lose and tear what
-//! was not synced, and [`FaultyDevice`] which wraps either and fails on demand. [`TimedDevice`] wraps any of them. Threads do the IO; `io_uring`
-//! gained too little (`docs/MEASUREMENTS.md`).
+//! was not synced, and [`FaultyDevice`] which wraps either and fails on demand. [`TimedDevice`] wraps any of them. Threads do the IO of
+//! files, except for what a data thread sends through its `io_uring` ([`Device::with_uring`]).
 //!
-//! **Architecture Invariant:** nothing here knows what the bytes mean, and nothing here retries.
+//! **Architecture Invariant:** nothing here knows what the bytes mean, and nothing here retries what a disk has failed.
 
 mod aligned;
 pub mod conformance;
@@ -15,8 +15,12 @@ pub mod ground;
 mod lane;
 mod memory;
 mod timed;
+mod uring;
 
-use std::{io, sync::mpsc};
+use std::{
+    io,
+    sync::{Arc, mpsc},
+};
 
 use bytes::{Bytes, BytesMut};
 
@@ -48,7 +52,8 @@ pub enum Op {
         /// The pieces.
         data: Vec<Bytes>,
     },
-    /// Many small [`Op::Write`]s as one operation: where each goes, and its pieces. In any order.
+    /// Many small [`Op::Write`]s as one operation: where each goes, and its pieces. In any order. It takes as long as the disk
+    /// needs for them, so that the owner can pace itself. They still need an [`Op::Sync`].
     WriteMany {
         /// At least one.
         writes: Vec<(u64, Vec<Bytes>)>,
@@ -239,6 +244,18 @@ pub trait Device: Send + Sync + 'static {
     /// Reads into `buffer` if that needs no waiting (the bytes are in memory); says whether it did.
     fn try_read(&self, _offset: u64, _buffer: &mut [u8]) -> bool {
         false
+    }
+
+    /// A hint that nobody will read these bytes soon: they may leave the page cache after the next [`Op::Sync`].
+    fn evict_after_sync(&self, _offset: u64, _length: u64) {}
+
+    /// A second handle, which does small reads through `io_uring` in a local task of the calling thread. That thread must
+    /// therefore never block on a read of this handle, as [`read_now`] does.
+    ///
+    /// # Errors
+    /// When the device or the kernel cannot do that. The first handle goes on working either way.
+    fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    io,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -113,6 +114,14 @@ impl Device for TimedDevice {
 
     fn try_read(&self, offset: u64, buffer: &mut [u8]) -> bool {
         self.inner.try_read(offset, buffer)
+    }
+
+    fn evict_after_sync(&self, offset: u64, length: u64) {
+        self.inner.evict_after_sync(offset, length);
+    }
+
+    fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {
+        Ok(Arc::new(Self { inner: Arc::clone(&self.inner).with_uring()?, meter: Arc::clone(&self.meter) }))
     }
 }
 

@@ -10,7 +10,8 @@
 //! only while more than half of the ring is used, and what is left goes while the device rests, so that a burst
 //! finds an empty ring and a start has little to replay.
 //!
-//! Steady: journal writes queue behind a round's flush. So rounds are small as long as they keep the ring below five eighths.
+//! Steady: a journal write queues behind what the disk was given before. So a round hands over one slice of its blocks at a time,
+//! and the next when the disk has taken that. Slices grow only when the ring is about to be full.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -29,21 +30,17 @@ use super::{
     pg,
     pipeline::Event,
     record::UnitId,
-    ring::Position,
+    ring::{MAX_GROUP_BYTES, Position},
     sort::SortedPools,
 };
 use crate::device::{Op, Outcome};
 
-/// Blocks of one round: a few milliseconds of writing.
-const ROUND_BYTES: usize = 16 << 20;
-/// The same of a round that is in no hurry.
-const STEADY_ROUND_BYTES: usize = 1 << 20;
+/// Blocks of one round, which share one flush and one commit.
+const ROUND_BYTES: usize = 8 << 20;
 /// Rows of one round: bounds the batch (1.1 KiB each) and the time the capture takes on the data thread.
 const ROUND_KEYS: usize = 2048;
-/// Blocks of one write operation: they lie anywhere, and handing each over by itself costs more than writing it.
-const WRITE_BLOCKS: usize = 64;
-/// Writes in flight: leaves the write threads room for large writes.
-const MAX_WRITES: usize = 2;
+/// Blocks of one slice while the ring has room: about a millisecond of a solid-state disk's time.
+const SLICE_BLOCKS: usize = 64;
 
 /// See the module.
 #[derive(Default)]
@@ -67,7 +64,8 @@ struct Active {
     writes: VecDeque<BlockWrite>,
     /// All blocks this round writes, until it is over.
     writing: BTreeMap<UnitId, BlockSet>,
-    in_flight: usize,
+    /// A slice is with the device.
+    in_flight: bool,
     stage: Stage,
     rows: Batch,
     captured: Vec<(ChunkId, Vec<(u16, u64)>)>,
@@ -130,7 +128,7 @@ impl Checkpoint {
 
     pub(super) const fn written(&mut self) {
         if let Some(active) = &mut self.active {
-            active.in_flight -= 1;
+            active.in_flight = false;
         }
     }
 
@@ -141,6 +139,20 @@ impl Checkpoint {
     pub(super) const fn sync_started(&mut self) {
         if let Some(active) = &mut self.active {
             active.stage = Stage::Syncing;
+        }
+    }
+
+    const fn hurries(&self) -> bool {
+        self.wanted || self.forced || self.resting
+    }
+
+    /// Clients have to wait when 13 sixteenths of the ring are used, counting the room kept for one largest group.
+    const fn slice_blocks(&self, used: u64, ring_bytes: u64) -> usize {
+        match (used + MAX_GROUP_BYTES as u64) * 16 / ring_bytes {
+            _ if self.hurries() => 16 * SLICE_BLOCKS,
+            ..=10 => SLICE_BLOCKS,
+            11 => 2 * SLICE_BLOCKS,
+            12.. => 8 * SLICE_BLOCKS,
         }
     }
 }
@@ -165,14 +177,15 @@ impl Store {
         if self.checkpoint.active.is_none() {
             self.start_checkpoint();
         }
+        let slice_blocks = self.checkpoint.slice_blocks(self.ring.used(), self.ring.bytes());
         let Some(active) = &mut self.checkpoint.active else { return };
         if active.stage != Stage::Writing {
             return;
         }
-        while active.in_flight < MAX_WRITES {
+        if !active.in_flight {
             let (mut writes, mut total) = (Vec::new(), 0);
             for _ in 0..active.writes.len() {
-                if total >= WRITE_BLOCKS {
+                if total >= slice_blocks {
                     break;
                 }
                 let Some(write) = active.writes.pop_front() else { break };
@@ -187,15 +200,14 @@ impl Store {
                 let unit = self.superblock.geometry.unit_offset(write.unit.0);
                 writes.push((unit + u64::from(write.first) * u64::from(BLOCK_SIZE), write.data));
             }
-            if writes.is_empty() {
-                break;
+            if !writes.is_empty() {
+                active.in_flight = true;
+                let sender = self.sender.clone();
+                let done = move |outcome: Outcome| drop(sender.send(Event::CheckpointWritten(outcome.map(drop))));
+                self.device.submit(Op::WriteMany { writes }, Box::new(done));
             }
-            active.in_flight += 1;
-            let sender = self.sender.clone();
-            let done = move |outcome: Outcome| drop(sender.send(Event::CheckpointWritten(outcome.map(drop))));
-            self.device.submit(Op::WriteMany { writes }, Box::new(done));
         }
-        if active.writes.is_empty() && active.in_flight == 0 {
+        if active.writes.is_empty() && !active.in_flight {
             if active.writing.is_empty() {
                 self.commit_checkpoint();
             } else {
@@ -208,9 +220,7 @@ impl Store {
         let (used, bytes) = (self.ring.used(), self.ring.bytes());
         let checkpoint = &mut self.checkpoint;
         checkpoint.resting &= used > bytes / 64;
-        let hurries = checkpoint.wanted || checkpoint.forced || checkpoint.resting || used > bytes / 8 * 5;
-        let due = hurries || used > bytes / 2;
-        let round_bytes = if hurries { ROUND_BYTES } else { STEADY_ROUND_BYTES };
+        let due = checkpoint.hurries() || used > bytes / 2;
         let held = self.checkpoint.held && !self.pipeline.has_waiting();
         if !due || held || self.dirty.is_empty() {
             return;
@@ -219,7 +229,7 @@ impl Store {
         let mut active = Active {
             writes: VecDeque::new(),
             writing: BTreeMap::new(),
-            in_flight: 0,
+            in_flight: false,
             stage: Stage::Writing,
             rows: Batch::default(),
             captured: Vec::new(),
@@ -228,7 +238,7 @@ impl Store {
         };
         let mut bytes = 0;
         for _ in 0..ROUND_KEYS {
-            if bytes >= round_bytes {
+            if bytes >= ROUND_BYTES {
                 break;
             }
             match self.dirty.pop_oldest() {

@@ -337,6 +337,15 @@ impl Store {
         self.pgs.get(&pg).map(|entry| pg_report(pg, entry))
     }
 
+    /// Uses `io_uring` from now on; see [`Device::with_uring`]. The store must stay on this thread.
+    ///
+    /// # Errors
+    /// When the kernel refuses. The store goes on with the device's threads.
+    pub fn use_uring(&mut self) -> io::Result<()> {
+        self.device = Arc::clone(&self.device).with_uring()?;
+        Ok(())
+    }
+
     /// How fast its device is.
     pub fn meter(&self) -> Arc<Meter> {
         Arc::clone(&self.meter)

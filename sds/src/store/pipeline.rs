@@ -64,6 +64,14 @@ struct InFlight {
     works: Vec<(Work, Option<UnitId>)>,
 }
 
+/// A large write on its way to the data area.
+struct Placing {
+    work: Work,
+    unit: UnitId,
+    /// Its offset and length on the device, if it need not stay in the page cache.
+    unwanted: Option<(u64, u64)>,
+}
+
 /// A data sync that runs, and what it makes durable.
 struct DataSync {
     placed: Vec<Ticket>,
@@ -78,7 +86,7 @@ pub(super) struct Pipeline {
     lanes: [VecDeque<Work>; 2],
     journal: VecDeque<(Work, Option<UnitId>)>,
     in_flight: Option<InFlight>,
-    placing: BTreeMap<Ticket, (Work, UnitId)>,
+    placing: BTreeMap<Ticket, Placing>,
     /// Written to the data area, waiting for the next sync.
     placed: Vec<Ticket>,
     sync: Option<DataSync>,
@@ -346,7 +354,9 @@ impl Store {
         if let Some(chunk) = self.chunks.get_mut(&work.record.chunk) {
             chunk.placing = true;
         }
-        self.pipeline.placing.insert(ticket, (work, unit));
+        // Only primaries serve reads, so a backup's bytes would just push theirs out of the cache.
+        let unwanted = (work.lane == Lane::Replication).then(|| (offset, run.blocks.bytes() as u64));
+        self.pipeline.placing.insert(ticket, Placing { work, unit, unwanted });
         let done = move |outcome: Outcome| drop(sender.send(Event::Placed(ticket, outcome.map(drop))));
         self.device.submit(Op::Write { offset, data }, Box::new(done));
     }
@@ -395,6 +405,10 @@ impl Store {
         if checkpoint {
             self.checkpoint.sync_started();
         }
+        let Pipeline { placed, placing, .. } = &self.pipeline;
+        for (offset, length) in placed.iter().filter_map(|ticket| placing.get(ticket)?.unwanted) {
+            self.device.evict_after_sync(offset, length);
+        }
         self.pipeline.sync = Some(DataSync { placed: std::mem::take(&mut self.pipeline.placed), checkpoint });
         let sender = self.sender.clone();
         let done = move |outcome: Outcome| drop(sender.send(Event::DataSynced(outcome.map(drop))));
@@ -404,7 +418,7 @@ impl Store {
     fn data_synced(&mut self) {
         let Some(sync) = self.pipeline.sync.take() else { return };
         for ticket in sync.placed {
-            let Some((mut work, unit)) = self.pipeline.placing.remove(&ticket) else { continue };
+            let Some(Placing { mut work, unit, .. }) = self.pipeline.placing.remove(&ticket) else { continue };
             let cost = Ring::cost(work.record.encoded_bytes(true));
             self.ring.unreserve(work.promised - cost);
             work.promised = cost;

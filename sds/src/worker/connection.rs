@@ -74,7 +74,7 @@ impl Outgoing {
     }
 }
 
-/// Starts both tasks of a connection on the present thread. Must run inside a `LocalSet`.
+/// Starts both tasks of a connection on the present thread. Its runtime must take local tasks.
 pub(super) fn start(
     id: ConnectionId,
     stream: DataStream,

@@ -17,6 +17,7 @@ mod deaths;
 mod departed;
 mod effects;
 mod gate;
+mod gathering;
 mod handle;
 mod heads;
 mod known_trees;

@@ -8,7 +8,10 @@ use std::{
 
 use pflex_common::clock::MonotonicTime;
 use pflex_proto::ids::{ClusterId, Member, Revision};
-use tokio::{sync::mpsc, task::LocalSet};
+use tokio::{
+    runtime::{Builder, LocalOptions},
+    sync::mpsc,
+};
 
 use super::{
     command::Report,
@@ -49,14 +52,27 @@ impl Drop for AbortOnPanic {
 ///
 /// # Errors
 /// When the system gives no thread or runtime.
-pub(crate) fn spawn(config: WorkerConfig) -> io::Result<DeviceHandle> {
+pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
     let (commands, receiver) = mpsc::channel(MAX_COMMANDS);
     let counters = Arc::new(DeviceCounters::new(config.store.meter()));
     let (own, for_thread) = (config.own, Arc::clone(&counters));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (started, outcome) = std::sync::mpsc::sync_channel(1);
     let thread = std::thread::Builder::new().name(format!("pflex-dev{}", own.device)).spawn(move || {
         let _ends_with_us = AbortOnPanic;
-        LocalSet::new().block_on(&runtime, Worker::new(config, for_thread, receiver).run());
+        let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
+            Ok(runtime) => runtime,
+            Err(error) => return drop(started.send(Err(error))),
+        };
+        drop(started.send(Ok(())));
+        // As a task, not as the runtime's main future: each wake-up of that would cost a look at the sockets.
+        let worker = runtime.spawn_local(async move {
+            if let Err(error) = config.store.use_uring() {
+                tracing::info!(device = %own.device, %error, "io_uring is not available; threads do all disk IO");
+            }
+            Worker::new(config, for_thread, receiver).run().await;
+        });
+        runtime.block_on(worker).expect("the worker does not panic");
     })?;
+    outcome.recv().map_err(io::Error::other)??;
     Ok(DeviceHandle { own, counters, commands, thread: Arc::new(Mutex::new(Some(thread))) })
 }

@@ -29,6 +29,7 @@ use super::{
     departed::{self, Departed},
     effects::Fetched,
     gate::Gate,
+    gathering::Gathering,
     handle::DeviceCounters,
     heads::Heads,
     known_trees::KnownTrees,
@@ -54,8 +55,6 @@ use crate::{
 
 /// Frames taken before the loop looks at anything else.
 const BATCH: usize = 64;
-/// Turns of the loop that a journal group waits at most for further changes, so that a flood of reads cannot hold it.
-const GATHER_TURNS: u8 = 8;
 /// Between two looks for copies that have lost their place.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How often token uses go to the MDM.
@@ -191,14 +190,13 @@ impl Worker {
         let mut tick = tokio::time::interval(limits::TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut peer_frames, mut client_frames) = (Vec::with_capacity(BATCH), Vec::with_capacity(BATCH));
-        let mut turns_gathered = 0;
+        let mut fetched = Vec::with_capacity(BATCH);
+        let mut gathering = Gathering::default();
         let stopped = loop {
-            // A flush costs as much for one change as for twenty, so under load a group first takes what waits in the sockets.
-            if turns_gathered == GATHER_TURNS {
+            if gathering.is_overdue(self.store.may_gather()) {
                 self.store.end_gathering();
             }
             let may_gather = self.store.may_gather();
-            turns_gathered = if may_gather { turns_gathered + 1 } else { 0 };
             // A full journal stops new client requests at their sockets, nothing else (S24).
             let takes_clients = self.store.stats().waiting_changes == 0;
             let gate = self.heads.expires_at().map(|at| at.since(self.time()));
@@ -212,7 +210,12 @@ impl Worker {
                 },
                 durable = poll_fn(|context| self.store.poll_gathering(context)) => self.on_durable(durable),
                 _ = self.lanes.incoming.peers.recv_many(&mut peer_frames, BATCH) => self.on_incoming(&mut peer_frames),
-                Some(fetched) = self.lanes.fetched.recv() => self.on_fetched(fetched),
+                _ = self.lanes.fetched.recv_many(&mut fetched, BATCH) => {
+                    for fetched in fetched.drain(..) {
+                        self.on_fetched(fetched);
+                        self.decide();
+                    }
+                }
                 Some(link) = self.lanes.links.recv() => self.on_link(link),
                 Some(member) = self.lanes.refused.recv() => self.on_refused(member),
                 Some(result) = self.lanes.remembered.recv() => self.on_remembered(result),
@@ -223,7 +226,7 @@ impl Worker {
                 _ = tick.tick() => self.on_tick(),
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 () = tokio::task::yield_now(), if self.moves.has_work() => {}
-                () = read_sockets(), if may_gather => self.store.end_gathering(),
+                () = gathering.read_sockets(), if may_gather => self.store.end_gathering(),
             }
             self.settle();
             self.sort_if_ready().await;
@@ -441,10 +444,4 @@ impl Worker {
         let info = self.map.devices.get(&device)?;
         Some(Member { device, sds: info.sds, incarnation: info.incarnation })
     }
-}
-
-/// The first yield has the runtime poll the sockets, and the second lets the connections' tasks read them.
-async fn read_sockets() {
-    tokio::task::yield_now().await;
-    tokio::task::yield_now().await;
 }

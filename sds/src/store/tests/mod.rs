@@ -6,6 +6,7 @@ mod layers;
 mod local_db;
 mod notes;
 mod open;
+mod pace;
 mod paths;
 mod power_cut;
 mod sort;

@@ -1,0 +1,98 @@
+//! An `io_uring` for the reads of one file, together with their buffers.
+//!
+//! **Invariant:** a buffer that the kernel was given stays in `Queue::flights`, untouched, until its completion has been taken.
+
+#![expect(unsafe_code, reason = "the kernel uses our buffers after the system call has returned")]
+
+use std::{fs::File, io, mem, os::fd::AsRawFd as _};
+
+use bytes::BytesMut;
+use io_uring::{IoUring, opcode, types::Fd};
+use slab::Slab;
+use tokio::io::{Interest, unix::AsyncFd};
+
+use crate::device::Completion;
+
+/// Reads in the kernel at a time: enough to keep a solid-state disk busy.
+const DEPTH: usize = 256;
+
+/// See the module. Only the thread that made it may use it.
+pub(super) struct Queue {
+    ring: AsyncFd<IoUring>,
+    file: File,
+    /// By the `user_data` of their entries.
+    flights: Slab<Read>,
+}
+
+/// A read that is to fill its buffer.
+pub(super) struct Read {
+    /// From the start of the device.
+    pub(super) offset: u64,
+    pub(super) file_offset: u64,
+    pub(super) buffer: BytesMut,
+    pub(super) done: Completion,
+}
+
+impl Queue {
+    /// Kernels before Linux 6.0 refuse the flags.
+    pub(super) fn new(file: File) -> io::Result<Self> {
+        // Completions wait for this thread's next system call, and do not interrupt it.
+        let ring = IoUring::builder().setup_coop_taskrun().setup_single_issuer().build(DEPTH as u32)?;
+        // A seccomp filter may allow a ring and forbid its use.
+        ring.submit()?;
+        // SAFETY: the ring owns its descriptor until it is dropped, and nothing replaces it inside the `AsyncFd`.
+        let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }?;
+        Ok(Self { ring, file, flights: Slab::new() })
+    }
+
+    /// How many more reads may be pushed.
+    pub(super) fn room(&self) -> usize {
+        DEPTH - self.flights.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.flights.is_empty()
+    }
+
+    /// Queues a read for the next [`Self::submit`].
+    pub(super) fn push(&mut self, read: Read) {
+        let key = self.flights.insert(read);
+        let Read { file_offset, buffer, .. } = &mut self.flights[key];
+        let entry = opcode::Read::new(Fd(self.file.as_raw_fd()), buffer.as_mut_ptr(), buffer.len() as u32);
+        let entry = entry.offset(*file_offset).build();
+        // SAFETY: the buffer's bytes are on the heap, where they stay when the slab grows. See the module's invariant.
+        let pushed = unsafe { self.ring.get_mut().submission().push(&entry.user_data(key as u64)) };
+        pushed.expect("the owner has asked for room");
+    }
+
+    /// Hands the queued reads to the kernel; returns whether it took them all. The others stay queued.
+    pub(super) fn submit(&mut self) -> bool {
+        let ring = self.ring.get_mut();
+        let queued = ring.submission().len();
+        queued == 0 || ring.submit().is_ok_and(|taken| taken == queued)
+    }
+
+    /// Returns when something may have finished. The owner then takes all that has. Cancel-safe.
+    pub(super) async fn wait(&self) -> io::Result<()> {
+        self.ring.readable().await.map(|mut ready| ready.clear_ready())
+    }
+
+    /// A read that the kernel is done with, and how many bytes it got.
+    pub(super) fn next_finished(&mut self) -> Option<(Read, io::Result<usize>)> {
+        let entry = self.ring.get_mut().completion().next()?;
+        let result = usize::try_from(entry.result()).map_err(|_| io::Error::from_raw_os_error(-entry.result()));
+        Some((self.flights.remove(entry.user_data() as usize), result))
+    }
+}
+
+impl Drop for Queue {
+    /// Closing a ring does not wait for its reads, so this does. If it cannot, their buffers are never freed.
+    fn drop(&mut self) {
+        while !self.flights.is_empty() {
+            if self.ring.get_ref().submit_and_wait(1).is_err_and(|error| error.kind() != io::ErrorKind::Interrupted) {
+                return mem::forget(mem::take(&mut self.flights));
+            }
+            drop(self.next_finished());
+        }
+    }
+}

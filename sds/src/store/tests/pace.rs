@@ -1,0 +1,70 @@
+//! What the store asks of its device beyond correctness: checkpoints in slices, and which bytes may leave the page cache.
+
+use std::{collections::VecDeque, sync::Mutex};
+
+use super::*;
+use crate::device::{Completion, Op};
+
+/// Completes everything at once, except the slices of checkpoints.
+struct Watched {
+    memory: Arc<MemoryDevice>,
+    slices: Mutex<VecDeque<(Op, Completion)>>,
+    evicted: Mutex<Vec<(u64, u64)>>,
+}
+
+impl Device for Watched {
+    fn capacity(&self) -> u64 {
+        self.memory.capacity()
+    }
+
+    fn submit(&self, op: Op, done: Completion) {
+        if let Op::WriteMany { .. } = op {
+            return self.slices.lock().unwrap().push_back((op, done));
+        }
+        self.memory.submit(op, done);
+    }
+
+    fn evict_after_sync(&self, offset: u64, length: u64) {
+        self.evicted.lock().unwrap().push((offset, length));
+    }
+}
+
+fn watched() -> (Arc<Watched>, Store) {
+    let (memory, meta) = formatted(64);
+    let device = Arc::new(Watched { memory, slices: Mutex::default(), evicted: Mutex::default() });
+    (Arc::clone(&device), Store::open(device, meta, CONFIG).unwrap().0)
+}
+
+#[test]
+fn a_checkpoint_has_one_slice_at_the_device_and_larger_ones_as_the_ring_fills() {
+    let (device, mut store) = watched();
+    let mut sequence = 0;
+    // The ring has 24 MiB.
+    let blocks = [12_400, 13_000, 15_000].map(|used_kib| {
+        while store.stats().journal_used_bytes < used_kib << 10 {
+            sequence += 1;
+            // No two are neighbours, so each is a write of its own.
+            let block = run((sequence % 128) as u16 * 2, 1, 7);
+            store.apply(write(pg(0), chunk(sequence / 128), sequence, block)).unwrap();
+            settle(&mut store);
+        }
+        let (op, done) = device.slices.lock().unwrap().pop_front().unwrap();
+        device.memory.submit(op, done);
+        poll_durable(&mut store).unwrap();
+        let mut slices = device.slices.lock().unwrap();
+        let [(Op::WriteMany { writes }, _)] = slices.make_contiguous() else { panic!("not one slice at a time") };
+        writes.len()
+    });
+    assert_eq!(blocks, [64, 128, 512]);
+}
+
+#[test]
+fn large_writes_of_a_backup_leave_the_page_cache_and_those_of_a_primary_stay() {
+    let (device, mut store) = watched();
+    for (tag, lane) in [(1, Lane::Client), (2, Lane::Replication)] {
+        store.apply(OrderedWrite { lane, ..write(pg(tag), chunk(tag.into()), 1, run(0, WHOLE, tag)) }).unwrap();
+    }
+    settle(&mut store);
+    let [(offset, length)] = device.evicted.lock().unwrap()[..] else { panic!("not one eviction") };
+    assert_eq!(tags(&crate::device::read_now(&*device, offset, length as usize).unwrap()), [2; WHOLE as usize]);
+}
