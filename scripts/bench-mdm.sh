@@ -3,9 +3,10 @@
 # reads with 1, 64 and 256 clients, the gap in writes when the leader is killed and when it is shut down, then (ours alone)
 # 100,000 volumes in 1,000 pools, and 512 storage servers with 2,048 clients that beat and renew tokens: in peace, and when
 # their leader hands over and is killed.
-# usage: bench-mdm.sh [--seconds 8] [--kills 20] [--volumes 100000] [--pools 1000] [--sds 512] [--sdc 2048] [--no-etcd] [PART...]
+# usage: bench-mdm.sh [--seconds 8] [--rounds 1] [--kills 20] [--volumes 100000] [--pools 1000] [--sds 512] [--sdc 2048] [--no-etcd] [PART...]
 #   PART     load, failover, shutdown, fill, fleet; all of them if none is named
-#            writes: only the writes of load
+#            writes: only the writes of load, and the empty calls that show what gRPC alone allows
+#   --rounds   of load, in which the systems take turns; it prints medians
 #   --no-etcd  ours alone, for work on it
 # Only the ratios of one run mean much: machines are shared and noisy.
 set -euo pipefail
@@ -13,10 +14,11 @@ set -euo pipefail
 
 pflex=${PFLEX:-$target_dir/release/pflex}
 bench=${BENCH_MDM:-$(dirname "$pflex")/bench-mdm}
-seconds=8 kills=20 volumes=100000 pools=1000 sds=512 sdc=2048 systems='pflex etcd' parts=()
+seconds=8 rounds=1 kills=20 volumes=100000 pools=1000 sds=512 sdc=2048 systems='pflex etcd' parts=()
 while [ $# -gt 0 ]; do
   case $1 in
     --seconds) seconds=$2; shift 2 ;;
+    --rounds) rounds=$2; shift 2 ;;
     --kills) kills=$2; shift 2 ;;
     --volumes) volumes=$2; shift 2 ;;
     --pools) pools=$2; shift 2 ;;
@@ -132,19 +134,29 @@ part_writes() { compare writes; }
 
 # compare KIND...
 compare() {
-  local kind clients system line rate ours
+  local kind clients
   row job clients system 'per_s' p50_us p99_us max_us ratio
   for kind in "$@"; do
-    for clients in 1 64 256; do
-      ours=''
-      for system in $systems; do
-        line=$("$bench" "$kind" --system "$system" --at "$(at "$system")" --clients "$clients" --seconds "$seconds")
-        rate=$(field .per_second "$line")
-        row "$kind" "$clients" "$system" "$rate" "$(field .p50_us "$line")" "$(field .p99_us "$line")" \
-          "$(field .max_us "$line")" "$(ratio "$ours" "$rate")"
-        ours=$rate
-      done
+    for clients in 1 64 256; do compare_one "$kind" "$clients"; done
+  done
+}
+
+# compare_one KIND CLIENTS: the ratio in a row is that of the first row to it.
+compare_one() {
+  local kind=$1 clients=$2 turns=() turn system key figures ours=''
+  for system in $systems; do turns+=("$kind.$system"); done
+  [ "$kind $clients" != 'writes 256' ] || turns+=(empty.pflex)
+  for _ in $(seq "$rounds"); do
+    for turn in "${turns[@]}"; do
+      system=${turn#*.}
+      "$bench" "${turn%.*}" --system "$system" --at "$(at "$system")" --clients "$clients" --seconds "$seconds" >>"$scratch/$turn"
     done
+  done
+  for turn in "${turns[@]}"; do
+    mapfile -t figures < <(for key in per_second p50_us p99_us max_us; do jq ".$key" "$scratch/$turn" | median; done)
+    row "${turn%.*}" "$clients" "${turn#*.}" "${figures[@]}" "$(ratio "$ours" "${figures[0]}")"
+    ours=${ours:-${figures[0]}}
+    rm "$scratch/$turn"
   done
 }
 

@@ -19,6 +19,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 pub(crate) enum Kind {
     Write,
     Read,
+    Empty,
 }
 
 pub(crate) async fn run(kind: Kind, args: &LoadArgs, at: Vec<Endpoint>) -> anyhow::Result<String> {
@@ -51,6 +52,7 @@ async fn measure(mut client: Client, kind: Kind, duration: Duration) -> anyhow::
         match kind {
             Kind::Write => client.write().await?,
             Kind::Read => client.read().await?,
+            Kind::Empty => client.empty_call().await?,
         }
         let now = Instant::now();
         if now >= end {

@@ -49,6 +49,8 @@ enum Command {
     Writes(LoadArgs),
     /// Linearizable reads of one volume, one key.
     Reads(LoadArgs),
+    /// Health checks, which do nothing: the most calls that gRPC carries between these clients and servers.
+    Empty(LoadArgs),
     /// Writes for a while and prints the longest time between two acknowledgements.
     Gap(LoadArgs),
     /// Makes pools and volumes, as fast as it goes.
@@ -81,6 +83,7 @@ async fn main() -> anyhow::Result<()> {
     let line = match args.command {
         Command::Writes(load) => load::run(load::Kind::Write, &load, args.at).await?,
         Command::Reads(load) => load::run(load::Kind::Read, &load, args.at).await?,
+        Command::Empty(load) => load::run(load::Kind::Empty, &load, args.at).await?,
         Command::Gap(load) => gap::run(&load, args.at).await?,
         Command::Fill(fill) => fill::run(&fill, args.at).await?,
         Command::Fleet(fleet) => fleet::run(&fleet, args.at).await?,

@@ -13,6 +13,7 @@ use pflex_common::{
 };
 use pflex_proto::pb::{CreateVolumeRequest, ListRequest, RenameRequest, admin_client::AdminClient};
 use tonic::transport::Channel;
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::System;
 
@@ -34,7 +35,7 @@ const VALUE: usize = 64;
 
 pub(crate) enum Client {
     Pflex { client: Box<MdmClient>, names: [String; 2], turn: usize },
-    Etcd { members: Vec<KvClient<Channel>>, turn: usize, key: String },
+    Etcd { members: Vec<Channel>, turn: usize, key: String },
 }
 
 impl Client {
@@ -48,7 +49,7 @@ impl Client {
                 Self::Pflex { client: Box::new(client), turn: usize::from(name == names[1]), names }
             }
             System::Etcd => {
-                let members = at.iter().map(|member| KvClient::new(member.channel())).collect();
+                let members = at.iter().map(Endpoint::channel).collect();
                 Self::Etcd { members, turn: n as usize, key: format!("bench-{n}") }
             }
         };
@@ -72,14 +73,29 @@ impl Client {
             }
             Self::Etcd { members, turn, key } => {
                 let put = PutRequest { key: key.clone().into(), value: vec![b'x'; VALUE] };
-                retry(members, turn, |mut member| {
+                retry(members, turn, |member| {
                     let put = put.clone();
-                    async move { member.put(put).await.map(drop) }
+                    async move { KvClient::new(member).put(put).await.map(drop) }
                 })
                 .await?;
             }
         }
         Ok(())
+    }
+
+    /// A call that touches no state, to the member that takes this client's writes.
+    pub(crate) async fn empty_call(&mut self) -> anyhow::Result<()> {
+        let check = HealthCheckRequest::default;
+        match self {
+            Self::Pflex { client, .. } => {
+                client.read(PATIENCE, |member| async move { HealthClient::new(member).check(check()).await }).await?;
+                Ok(())
+            }
+            Self::Etcd { members, turn, .. } => {
+                retry(members, turn, |member| async move { HealthClient::new(member).check(check()).await.map(drop) })
+                    .await
+            }
+        }
     }
 
     /// A linearizable read, until it is answered.
@@ -97,9 +113,9 @@ impl Client {
             }
             Self::Etcd { members, turn, key } => {
                 let range = RangeRequest { key: key.clone().into(), serializable: false };
-                retry(members, turn, |mut member| {
+                retry(members, turn, |member| {
                     let range = range.clone();
-                    async move { member.range(range).await.map(drop) }
+                    async move { KvClient::new(member).range(range).await.map(drop) }
                 })
                 .await?;
             }
@@ -134,9 +150,9 @@ async fn make_volume(client: &MdmClient, names: &[String; 2]) -> anyhow::Result<
 }
 
 /// Asks one member until it fails, then the next.
-async fn retry<F, Fut>(members: &[KvClient<Channel>], turn: &mut usize, call: F) -> anyhow::Result<()>
+async fn retry<F, Fut>(members: &[Channel], turn: &mut usize, call: F) -> anyhow::Result<()>
 where
-    F: Fn(KvClient<Channel>) -> Fut,
+    F: Fn(Channel) -> Fut,
     Fut: Future<Output = Result<(), tonic::Status>>,
 {
     let started = tokio::time::Instant::now();
