@@ -35,7 +35,7 @@ build: rocksdb ## compile the pflex binary
 	@echo "build: compiling pflex ($(PROFILE))"
 	@cargo build --locked --profile $(PROFILE) --package pflex --bin pflex
 
-.PHONY: library fio-engine test-fio ublk
+.PHONY: library fio-engine test-fio ublk test-ublk
 # With pflex, so that both use one build of their dependencies.
 library: build ## compile the client library libpflex.so
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-client
@@ -48,8 +48,11 @@ fio-engine: library ## compile fio-pflex.so, an engine for the installed fio
 test-fio: fio-engine ## fio verifies data through that engine
 	@scripts/test-fio.sh
 
-ublk: setup-build ## compile pflex-ublk, which attaches a volume as a block device (untried)
+ublk: setup-build ## compile pflex-ublk, which attaches a volume as a block device
 	@cargo build --locked --profile $(PROFILE) --package pflex-ublk --features kernel
+
+test-ublk: setup build ublk ## pflex-ublk against the kernel's driver, as root; KERNEL=LINUX-IMAGE.deb uses a virtual machine
+	@$(if $(KERNEL),scripts/setup.sh kernel && scripts/with-kernel.sh "$(KERNEL)") scripts/test-ublk.sh
 
 up: build ## start a whole cluster on this machine: 3 MDMs, 3 SDSs, 1 SDC
 	@$(PFLEX) up $(ARGS)
@@ -161,7 +164,7 @@ bench-telemetry: setup build ## what sending traces, metrics and logs costs 4 Ki
 bench-mdm: build ## the MDMs beside three etcd members: writes, reads, leader kills, 100,000 volumes, 2,560 components
 	@scripts/setup.sh peers
 	@cargo build --locked --profile $(PROFILE) --package pflex-bench
-	@scripts/bench-mdm.sh $(ARGS)
+	@scripts/bench-mdm.sh --rounds 3 $(ARGS)
 
 bench-console: setup build ## the console with 1,000 volumes and 200 viewers: first view, CPU, and from a fault to the page
 	@scripts/bench-console.sh $(ARGS)

@@ -5,11 +5,17 @@
 #   mapfile -t target < <(library_volume fast 1GiB); fio --name=job "${target[@]}" ...
 # The client runs inside fio, so cpu_us does not count it.
 library_volume() {
-  local client=fio-$1 engine dir
-  engine=$(realpath -m "$(dirname "$pflex")/fio-pflex.so") dir=$(realpath "$cluster_dir")/$client
+  local engine config
+  engine=$(realpath -m "$(dirname "$pflex")/fio-pflex.so")
   [ -e "$engine" ] || die "$engine is missing: run 'make fio-engine'"
-  { "$pflex" sdc add "$client" && "$pflex" volume create "$1" --size "$2" "${@:3}" && "$pflex" volume map "$1" "$client"; } \
-    >/dev/null || return
-  printf 'name = "%s"\nmdm = ["%s"]\ndata_dir = "%s"\n' "$client" "${PFLEX_MDM//,/\", \"}" "$dir" >"$dir.toml"
-  printf '%s\n' "--ioengine=$engine" "--config=$dir.toml" "--volume=$1"
+  config=$(library_client "fio-$1" "$@") || return
+  printf '%s\n' "--ioengine=$engine" "--config=$config" "--volume=$1"
+}
+
+# library_client CLIENT VOLUME SIZE [CREATE-ARGUMENTS...]: makes and maps both, and prints the path of the client's configuration.
+library_client() {
+  local dir; dir=$(realpath "$cluster_dir")/$1
+  { "$pflex" sdc add "$1" && "$pflex" volume create "$2" --size "$3" "${@:4}" && "$pflex" volume map "$2" "$1"; } >/dev/null || return
+  printf 'name = "%s"\nmdm = ["%s"]\ndata_dir = "%s"\n' "$1" "${PFLEX_MDM//,/\", \"}" "$dir" >"$dir.toml"
+  echo "$dir.toml"
 }

@@ -2,11 +2,11 @@
 # Installs the Debian packages that are missing: with apt where we are root or sudo asks no password; otherwise it
 # names them and stops. Each is looked for by what it brings, not by its name, so a machine that has a tool from
 # elsewhere is left alone and a second run calls no apt at all.
-# usage: setup.sh build|all|peers|telemetry|postgres|deb|deploy|fio   build: to compile; all: also what the tests, the demo and the benchmark use; peers:
+# usage: setup.sh build|all|peers|telemetry|postgres|deb|deploy|fio|kernel   build: to compile; all: also what the tests, the demo and the benchmark use; peers:
 #                                   also the systems that `make bench-mdm` measures beside ours; telemetry: also the package
 #                                   clients with which `make test-telemetry` gets its tools; postgres: also the database of
 #                                   `make acceptance ARGS=postgres`; deb, deploy: to compile, and for `make deb` or `make test-deploy`;
-#                                   fio: to compile, and for `make fio-engine`
+#                                   fio: to compile, and for `make fio-engine`; kernel: all, and the virtual machine of with-kernel.sh
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 
@@ -62,6 +62,11 @@ fi
 if [ "${1:-all}" = peers ]; then
   tool etcd etcd-server
   tool etcdctl etcd-client
+fi
+if [ "${1:-all}" = kernel ]; then
+  tool qemu-system-x86_64 qemu-system-x86
+  tool depmod kmod
+  if ! has busybox || ldd "$(command -v busybox)" &>/dev/null; then missing+=(busybox-static); fi
 fi
 if [ "${1:-all}" = telemetry ]; then
   tool npm npm

@@ -9,7 +9,7 @@ use pflex_common::{shutdown, telemetry};
 
 const CONTROL_DEVICE: &str = "/dev/ublk-control";
 
-/// Attach a volume as /dev/ublkbN and print that path. Experimental: it has never run against a ublk driver.
+/// Attach a volume as /dev/ublkbN and print that path.
 #[derive(Parser)]
 #[command(version, after_help = "Example:\n  pflex-ublk --config /srv/app/sdc.toml db")]
 struct Args {
