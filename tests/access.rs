@@ -104,8 +104,11 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
     assert_eq!(run(None, "volume list", "").0, 5, "whoever is changed logs in again");
     assert_eq!(run(None, "login alice --password-stdin", "correct horse\n").0, 0);
     assert_eq!(run(None, "volume create x --size 1GiB", "").0, 0);
-    let event = cluster.json("event list --limit 1 -o json");
-    assert!(event[0]["who"].as_str().unwrap().starts_with("alice from 127.0.0.1"), "{event}");
+    // The refusals from above may be recorded after it.
+    let events = cluster.json("event list -o json");
+    let event = events.as_array().unwrap().iter().find(|event| event["object"] == "volume x");
+    let event = event.unwrap_or_else(|| panic!("{events}"));
+    assert!(event["who"].as_str().unwrap().starts_with("alice from 127.0.0.1"), "{event}");
     assert_eq!(run(None, "logout", "").0, 0);
     assert_eq!(run(None, "volume list", "").0, 5);
 

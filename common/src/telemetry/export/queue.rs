@@ -57,6 +57,8 @@ impl<T> Queue<T> {
     /// How many wait to be sent.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> usize {
+        // While a batch is being taken it is still counted, although its places are free again.
+        let _between_batches = self.receiver.lock().unwrap();
         self.waiting.load(Relaxed)
     }
 

@@ -222,11 +222,12 @@ async fn what_a_collector_rejects_of_a_message_is_lost() {
     assert_eq!(rejected, Rejected::new(1, TOO_OLD.to_owned()));
 
     let (_, records) = exports.records.clone().unwrap();
-    let exporter = exports.start().unwrap();
     tracing::subscriber::with_default(tracing_subscriber::registry().with(bridge::to(records)), || {
         tracing::warn!("one");
         tracing::warn!("other");
     });
+    // Only now, so that both lines are in one message.
+    let exporter = exports.start().unwrap();
     let lost = |signal: Signal| {
         let lost = REGISTRY.snapshot();
         lost.value("pflex.telemetry.lost", &[signal.name(), "collector did not take it"])
@@ -326,7 +327,7 @@ async fn harms_nobody(listener: Option<TcpListener>, odd: Option<Odd>) {
             for _ in 0..RECORDED {
                 tracing::warn!("flood");
                 took.record(Duration::from_millis(1));
-                assert!(records.waiting() <= 2_000, "{} records wait or are being taken", records.waiting());
+                assert!(records.waiting() <= 1_000, "{} records wait", records.waiting());
             }
         });
         // A scrape is answered, too, while the exporter waits with its own snapshot.
