@@ -184,7 +184,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         stop: stop.clone(),
         runtime: Mutex::new(runtime.started()),
     });
-    tasks.spawn(settle::run(Arc::downgrade(&group), stop));
+    tasks.spawn(settle::run(Arc::downgrade(&group), group.raft.clone(), stop));
     Ok(Group(group))
 }
 

@@ -10,11 +10,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use openraft::Raft;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::{Group, Inner};
-use crate::{raft::types::LogId, watch::pick};
+use crate::{
+    raft::{
+        state_store::StateStore,
+        types::{LogId, TypeConfig},
+    },
+    watch::pick,
+};
 
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(250);
@@ -25,13 +32,18 @@ const LEFT_ALONE: Duration = Duration::from_secs(2);
 type Seen = Option<(Option<LogId>, Instant)>;
 
 /// Looks until `stop`, or until the group is gone.
-pub(super) async fn run(group: Weak<Inner>, stop: CancellationToken) {
+pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, stop: CancellationToken) {
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut seen: Seen = None;
     let work = async {
         loop {
             looks.tick().await;
+            // Asked without a handle: if this thread dropped the last one, nobody would wait for the databases to close.
+            if pick(&raft.metrics(), |now| now.membership_config.membership().get_joint_config().len()) < 2 {
+                seen = None;
+                continue;
+            }
             // Held for the look only: who drops the last handle ends the group.
             let Some(group) = group.upgrade().map(Group) else { return };
             seen = look(&group, seen, Instant::now());
