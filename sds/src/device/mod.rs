@@ -34,6 +34,9 @@ pub use self::{
 
 /// Durable writes start and end on multiples of this: the unit of direct IO and of untorn writes.
 pub const ALIGNMENT: usize = 4096;
+/// The data thread does reads up to this size itself. Copying and checking a larger one would hold it up for longer than a
+/// hand-over to another thread costs.
+pub const SMALL_READ_BYTES: usize = 128 << 10;
 
 /// One operation. Offsets are bytes from the start of the device.
 #[derive(Debug)]

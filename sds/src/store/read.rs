@@ -29,12 +29,9 @@ use super::{
     record::UnitId,
     types::{BlockRange, Checksums, ChunkState, ReadData, zero_checksums},
 };
-use crate::device::{DeviceError, Done, Op};
+use crate::device::{DeviceError, Done, Op, SMALL_READ_BYTES};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
-/// Reads up to this size are tried without a thread when the bytes may be in the page cache; larger ones would hold up
-/// the data thread for longer than a hand-over costs.
-const INLINE_BYTES: usize = 128 << 10;
 /// Units with ended reads that may stay in [`Readers`], so that it is not pruned at each read.
 const UNPRUNED_UNITS: usize = 32;
 
@@ -151,7 +148,7 @@ impl Store {
             self.superblock.geometry.unit_offset(unit.0) + (usize::from(range.first()) + first) as u64 * BLOCK as u64;
         let length = (last + 1 - first) * BLOCK;
         let job = Job { chunk, range, sources, first, checksums, version };
-        if length <= INLINE_BYTES {
+        if length <= SMALL_READ_BYTES {
             let mut buffer = BytesMut::zeroed(length);
             if self.device.try_read(offset, &mut buffer) {
                 return ready(job.finish(buffer));

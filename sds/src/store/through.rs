@@ -23,12 +23,11 @@ use super::{
     read::Read,
     types::{BlockRange, ReadData},
 };
-use crate::device::{DeviceError, Done, Op};
+use crate::device::{DeviceError, Done, Op, SMALL_READ_BYTES};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
-/// As for reads of one layer, and of so many pieces: each costs a system call on the data thread.
+/// The most pieces of a small read that is tried without a thread: each costs a system call on the data thread.
 const INLINE_PIECES: usize = 4;
-const INLINE_BYTES: usize = 128 << 10;
 
 impl Store {
     /// Reads whole blocks of a place as a volume sees them, as they are after every change asked for before this call.
@@ -47,7 +46,7 @@ impl Store {
             self.superblock.geometry.unit_offset(piece.spot.unit.0) + u64::from(piece.spot.at) * u64::from(BLOCK_SIZE)
         };
         let bytes: usize = pieces.iter().map(|piece| piece.count * BLOCK).sum();
-        if pieces.len() <= INLINE_PIECES && bytes <= INLINE_BYTES {
+        if pieces.len() <= INLINE_PIECES && bytes <= SMALL_READ_BYTES {
             let read = |piece: &Piece| {
                 let mut buffer = BytesMut::zeroed(piece.count * BLOCK);
                 self.device.try_read(offset(piece), &mut buffer).then_some((piece.first, buffer))

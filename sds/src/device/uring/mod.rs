@@ -20,12 +20,10 @@ use bytes::BytesMut;
 use tokio::sync::mpsc;
 
 use self::queue::{Queue, Read};
-use super::{Completion, Device, DeviceError, Done, FileDevice, Op, OpKind};
+use super::{Completion, Device, DeviceError, Done, FileDevice, Op, OpKind, SMALL_READ_BYTES};
 
 /// Reads that may wait for a place in the ring. Further ones go to the threads.
 const MAX_WAITING: usize = 1024;
-/// Larger reads go to the threads, where copying and checksums do not hold up the data thread.
-const MAX_READ_BYTES: usize = 128 << 10;
 /// Before the next try when the kernel has not taken all submissions, for want of memory.
 const SUBMIT_PAUSE: Duration = Duration::from_millis(1);
 
@@ -59,7 +57,7 @@ impl Device for UringDevice {
     }
 
     fn submit(&self, op: Op, done: Completion) {
-        if let Op::Read { offset, length: length @ ..=MAX_READ_BYTES } = op
+        if let Op::Read { offset, length: length @ ..=SMALL_READ_BYTES } = op
             && op.check(self.capacity()).is_ok()
             && let Some(file_offset) = offset.checked_sub(self.split().unwrap_or(0))
             && let Ok(place) = self.reads.try_reserve()
