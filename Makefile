@@ -82,6 +82,10 @@ test: setup check ## everything that must pass: the checks above and all tests
 	@echo "test: examples in the documentation"
 	@cargo test --quiet --locked --workspace --doc
 
+.PHONY: test-stalls
+test-stalls: setup rocksdb ## the tests without retries, frozen at random moments; finds those that depend on timing
+	@cargo nextest run --locked --workspace --profile stalls --config "target.'cfg(unix)'.runner='$(CURDIR)/scripts/stall.sh'" $(ARGS)
+
 test-telemetry: setup build ## dashboards and alerts against a real cluster, collector and stores while things die; draws what they show
 	@scripts/test-telemetry.sh $(ARGS)
 

@@ -240,8 +240,10 @@ mod tests {
         pb::{ListRequest, ListVolumesReply, Volume, admin_client::AdminClient},
         status::{Reason, status},
     };
+    use prost::{Message as _, bytes::BufMut as _};
     use tonic::{
         body::Body,
+        codec::{EncodeBody, EncodeBuf, Encoder},
         codegen::{BoxFuture, Service, http},
     };
 
@@ -264,7 +266,7 @@ mod tests {
 
     /// An MDM that answers each request to its administration with as many volumes as there can be.
     #[derive(Clone)]
-    struct Full;
+    struct Full(&'static [u8]);
 
     impl tonic::server::NamedService for Full {
         const NAME: &'static str = "pflex.v1.Admin";
@@ -279,29 +281,35 @@ mod tests {
             Poll::Ready(Ok(()))
         }
 
-        fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-            let codec = tonic_prost::ProstCodec::<ListVolumesReply, ListRequest>::default();
-            Box::pin(async move { Ok(tonic::server::Grpc::new(codec).unary(Volumes, request).await) })
+        fn call(&mut self, _: http::Request<Body>) -> Self::Future {
+            let message = futures::stream::iter([Ok(self.0)]);
+            let body = Body::new(EncodeBody::new_server(Verbatim, message, None, Default::default(), None));
+            Box::pin(async {
+                Ok(http::Response::builder().header("content-type", "application/grpc").body(body).unwrap())
+            })
         }
     }
 
-    struct Volumes;
+    /// Sends a message that was encoded beforehand. Encoding this one takes seconds, in which no ping would be answered.
+    struct Verbatim;
 
-    impl tonic::server::UnaryService<ListRequest> for Volumes {
-        type Response = ListVolumesReply;
-        type Future = std::future::Ready<Result<Response<ListVolumesReply>, Status>>;
+    impl Encoder for Verbatim {
+        type Item = &'static [u8];
+        type Error = Status;
 
-        fn call(&mut self, _: tonic::Request<ListRequest>) -> Self::Future {
-            let volume = |id| Volume { id, name: format!("{id:063}"), size_bytes: 1 << 50, ..Volume::default() };
-            std::future::ready(Ok(Response::new(ListVolumesReply { volumes: (0..524_288).map(volume).collect() })))
+        fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+            buffer.put_slice(message);
+            Ok(())
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_list_of_as_many_volumes_as_there_can_be_is_taken() {
+        let volume = |id| Volume { id, name: format!("{id:063}"), size_bytes: 1 << 50, ..Volume::default() };
+        let reply = ListVolumesReply { volumes: (0..524_288).map(volume).collect() }.encode_to_vec();
         let listener = pflex_common::net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let server = tonic::transport::Server::builder().add_service(Full);
+        let server = tonic::transport::Server::builder().add_service(Full(reply.leak()));
         tokio::spawn(server.serve_with_incoming(pflex_common::net::incoming(listener)));
         let patience = Duration::from_secs(60);
         let session = Session::new(vec![Endpoint::new("127.0.0.1", port)], patience, Trace::new(1, 1));

@@ -161,11 +161,11 @@ fn an_honest_server_is_not_accused() {
     assert_eq!(findings(Lie::None), []);
 }
 
-/// Whether a lie is seen depends on who looks before the block is written again: with this few blocks nearly always, so it
-/// must be within a few runs.
+/// Whether a lie is seen depends on who looks before the block is written again: with this few blocks often, so it
+/// must be in one of many runs.
 fn is_caught(lie: Lie, how: impl Fn(&Finding) -> bool) {
-    let caught = (0..20).any(|_| findings(lie).iter().any(&how));
-    assert!(caught, "{lie:?} passed unnoticed 20 times");
+    let caught = (0..60).any(|_| findings(lie).iter().any(&how));
+    assert!(caught, "{lie:?} passed unnoticed 60 times");
 }
 
 #[test]

@@ -131,6 +131,10 @@ async fn growth_is_seen_on_reconnect_and_an_unmapped_volume_ends_its_connections
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let mut after = open().await;
+    // The token is asked for before the new size is published.
+    while after.size == before.size && tokio::time::Instant::now() < ended {
+        after = open().await;
+    }
     assert_eq!(after.size, 2 * before.size);
     assert_eq!(after.write(before.size, b"beyond").await, 0);
     assert_eq!(before.ask(nbd::READ, 0, before.size, 1).await.error, nbd::EINVAL, "its size is what it was told");

@@ -15,6 +15,7 @@ use fake_sds::FakeCluster;
 use pflex_common::net::Endpoint;
 use pflex_proto::pb;
 use pflex_sdc::daemon::run;
+use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,14 +44,18 @@ async fn limits_hold_are_counted_and_change_with_the_map_while_requests_wait() {
     };
 
     let began = Instant::now();
-    for nth in 0..22 {
-        assert_eq!(client.write(nth * 4096, &[1; 4096]).await, 0);
+    // All at once: a pause between two of them would let the next ones pass.
+    let writes: Vec<u8> =
+        (0..22).flat_map(|nth| client.request(nbd::WRITE, 0, nth * 4096, 4096, &[1; 4096]).1).collect();
+    client.stream.write_all(&writes).await.unwrap();
+    for _ in 0..22 {
+        assert_eq!(client.answer().await.1.error, 0);
     }
     // Three at once, then one each 50 ms.
     assert!(began.elapsed() > Duration::from_millis(850), "{:?}", began.elapsed());
     let seen = stats().await;
     assert_eq!((seen.iops_limit, seen.bandwidth_limit, seen.writes, seen.errors), (20, 0, 22, 0));
-    assert!(seen.throttled >= 15 && seen.throttled_us > 500_000, "{seen:?}");
+    assert!(seen.throttled >= 15 && seen.throttled_us > 2_000_000, "{seen:?}");
     let writes = seen.latencies.iter().find(|latency| latency.of == "write").unwrap();
     assert_eq!(writes.buckets.iter().map(|bucket| bucket.count).sum::<u64>(), 22);
     assert!(writes.sum_us >= seen.throttled_us, "with the time they were held back");

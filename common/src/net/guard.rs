@@ -444,18 +444,22 @@ mod tests {
 
     #[tokio::test]
     async fn who_does_not_greet_in_time_is_ended_and_who_does_is_not() {
-        let (mut incoming, address) = incoming(4, Duration::from_millis(100)).await;
+        let (mut incoming, address) = incoming(4, Duration::from_secs(60)).await;
         let mut slow = TcpStream::connect(address).await.unwrap();
         slow.write_all(&[b'P'; GREETING_BYTES - 1]).await.unwrap();
         let mut held = next(&mut incoming).await;
+        held.read_exact(&mut [0; GREETING_BYTES - 1]).await.unwrap();
+        tokio::time::pause();
         let ended = held.read_to_end(&mut Vec::new()).await.unwrap_err();
+        tokio::time::resume();
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
 
         let mut prompt = TcpStream::connect(address).await.unwrap();
         prompt.write_all(&[b'P'; GREETING_BYTES]).await.unwrap();
         let mut served = next(&mut incoming).await;
         served.read_exact(&mut [0; GREETING_BYTES]).await.unwrap();
-        let silent = tokio::time::timeout(Duration::from_millis(300), served.read(&mut [0; 1])).await;
+        tokio::time::pause();
+        let silent = tokio::time::timeout(Duration::from_secs(180), served.read(&mut [0; 1])).await;
         assert!(silent.is_err(), "a connection that greeted may be silent");
     }
 }

@@ -107,10 +107,11 @@ mod tests {
         let (sender, changes) = mpsc::channel(8);
         tokio::spawn(notifier.clone().run(changes));
         let alert = news("sds s1").alert.unwrap();
-        sender.send(Change::Raised(alert.clone())).await.unwrap();
-        assert!(bodies.recv().await.unwrap().contains("raised"));
-        let over = Alert { resolved_at_ms: Some(1), ..alert };
+        // Stored first, so that the retry cannot come earlier. The first attempt does not look at the store.
+        let over = Alert { resolved_at_ms: Some(1), ..alert.clone() };
         store.put_alerts(vec![over.clone()]).await.unwrap();
+        sender.send(Change::Raised(alert)).await.unwrap();
+        assert!(bodies.recv().await.unwrap().contains("raised"));
         sender.send(Change::Resolved(over)).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("resolved"));
         // The first pause is over by then.

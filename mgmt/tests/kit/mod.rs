@@ -205,8 +205,11 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
     let (dir, shutdown) = (tempfile::tempdir().unwrap(), Shutdown::new());
-    // Free now, and nobody else's in the moment until the console takes it.
-    let port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+    // Bound but not listening: the console can take the port, and the kernel gives it to nobody else.
+    let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+    reserved.set_reuseaddr(true).unwrap();
+    reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let port = reserved.local_addr().unwrap().port();
     let config = ConfigFile {
         name: "mgmt1".into(),
         mdm: vec![mdm],

@@ -10,17 +10,24 @@ use super::*;
 #[tokio::test]
 async fn a_write_that_waits_for_one_nobody_can_fence_ends_at_its_deadline() {
     let mut cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, Patience { io_deadline: Duration::from_millis(500), ..patience() });
+    let client = client(&cluster, Patience { io_deadline: Duration::from_secs(5), ..patience() });
     client.write(0, pattern(4096, 1)).await.unwrap();
     cluster.shared().faults.mute = 1000;
-    let abandoned = tokio::time::timeout(Duration::from_millis(100), client.write(0, pattern(4096, 2))).await;
-    assert!(abandoned.is_err(), "sent, and never answered");
+    let arrived = async {
+        while cluster.shared().writes.len() < 2 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        outcome = client.write(0, pattern(4096, 2)) => panic!("nobody answered, yet it ended with {outcome:?}"),
+        () = arrived => {}
+    }
     cluster.kill_device(DeviceId(1)).await;
     let started = Instant::now();
     let second = tokio::time::timeout(Duration::from_secs(20), client.write(0, pattern(4096, 3))).await;
     let error = second.expect("the deadline holds for the turn too").unwrap_err();
     assert!(matches!(&error, IoError::Failed(why) if why.contains("not done within")), "{error}");
-    assert!(started.elapsed() >= Duration::from_millis(450));
+    assert!(started.elapsed() >= Duration::from_millis(4_950));
     // What comes later waits for the abandoned one alone, not for the one that gave up.
     cluster.shared().faults.mute = 0;
     cluster.start_device(DeviceId(1)).await;

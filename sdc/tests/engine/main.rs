@@ -89,7 +89,7 @@ fn patience() -> Patience {
     Patience {
         io_deadline: Duration::from_secs(30),
         full_wait: Duration::from_secs(60),
-        request_timeout: Duration::from_millis(300),
+        request_timeout: Duration::from_secs(10),
         connect_timeout: Duration::from_secs(2),
     }
 }
@@ -195,14 +195,14 @@ async fn a_refusal_brings_the_configuration_before_the_map_does() {
 #[tokio::test]
 async fn without_any_copy_io_waits_and_the_deadline_ends_it() {
     let cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, Patience { io_deadline: Duration::from_millis(300), ..patience() });
+    let client = client(&cluster, Patience { io_deadline: Duration::from_secs(5), ..patience() });
     client.write(0, pattern(4096, 1)).await.unwrap();
     cluster.promote(None);
     cluster.publish();
     let started = Instant::now();
     let error = client.write(0, pattern(4096, 2)).await.unwrap_err();
     assert!(matches!(&error, IoError::Failed(why) if why.contains("no copy")), "{error}");
-    assert!(started.elapsed() >= Duration::from_millis(300));
+    assert!(started.elapsed() >= Duration::from_secs(5));
     cluster.promote(Some(DeviceId(1)));
     cluster.publish();
     assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, 1));
@@ -307,7 +307,7 @@ async fn allocation_is_told_as_the_primaries_know_it() {
 #[tokio::test]
 async fn allocation_survives_a_move_and_what_cannot_be_known_is_data() {
     let cluster = FakeCluster::start(2, 1).await;
-    let client = client(&cluster, Patience { io_deadline: Duration::from_millis(300), ..patience() });
+    let client = client(&cluster, Patience { io_deadline: Duration::from_secs(5), ..patience() });
     client.write(0, vec![1; BLOCK as usize]).await.unwrap();
     cluster.promote(Some(DeviceId(2)));
     let range = ByteRange::new(0, 2 * BLOCK);
@@ -480,7 +480,8 @@ struct Findings {
 async fn torture(seed: u64, faults: Faults, moves: bool) -> Findings {
     println!("PFLEX_SEED={seed}");
     let mut cluster = FakeCluster::start(2, seed).await;
-    let client = Arc::new(client(&cluster, patience()));
+    // Many requests are never answered here.
+    let client = Arc::new(client(&cluster, Patience { request_timeout: Duration::from_millis(300), ..patience() }));
     cluster.shared().faults = faults;
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6 {

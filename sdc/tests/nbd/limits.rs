@@ -39,9 +39,8 @@ async fn ten_thousand_silent_connections_starve_nobody() {
 async fn a_handshake_byte_by_byte_is_closed_at_its_deadline() {
     let limits = ServerLimits { handshake_timeout: Duration::from_millis(300), ..ServerLimits::default() };
     let server = Server::start(limits, 0).await;
-    let mut stream = server.stream().await;
-    stream.read_exact(&mut [0; 18]).await.unwrap();
     let started = tokio::time::Instant::now();
+    let mut stream = server.stream().await;
     let mut slow = b"\0\0\0\x03IHAVEOPT\0\0\0\x63\0\0\xff\xff".iter().chain(std::iter::repeat(&b'x'));
     loop {
         if stream.write_u8(*slow.next().unwrap()).await.is_err() {
@@ -50,12 +49,12 @@ async fn a_handshake_byte_by_byte_is_closed_at_its_deadline() {
         assert!(started.elapsed() < Duration::from_secs(20), "not closed");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(started.elapsed() >= Duration::from_millis(250));
+    assert!(started.elapsed() >= Duration::from_millis(300));
 }
 
 #[tokio::test]
 async fn pipelined_lists_that_nobody_reads_hold_no_memory_and_end_at_the_deadline() {
-    let limits = ServerLimits { handshake_timeout: Duration::from_secs(1), ..ServerLimits::default() };
+    let limits = ServerLimits { handshake_timeout: Duration::from_secs(8), ..ServerLimits::default() };
     let server = Server::start(limits, 20_000).await;
     let mut stream = server.stream().await;
     stream.write_all(b"\0\0\0\x03").await.unwrap();
@@ -63,10 +62,16 @@ async fn pipelined_lists_that_nobody_reads_hold_no_memory_and_end_at_the_deadlin
     let lists = b"IHAVEOPT\0\0\0\x03\0\0\0\0".repeat(4_000);
     let before = resident_bytes();
     let _ = tokio::time::timeout(Duration::from_secs(3), stream.write_all(&lists)).await;
-    let grown = resident_bytes().saturating_sub(before);
-    assert!(grown < 64 << 20, "{grown} bytes for one connection");
     let mut client = server.open(Form::Simple).await;
     assert_eq!(client.read(0, 512).await, vec![0; 512]);
+    // The server closes with requests unread, which resets the connection.
+    let started = tokio::time::Instant::now();
+    while stream.take_error().unwrap().is_none() {
+        let grown = resident_bytes().saturating_sub(before);
+        assert!(grown < 64 << 20, "{grown} bytes for one connection");
+        assert!(started.elapsed() < Duration::from_secs(60), "not closed");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 #[tokio::test]

@@ -260,7 +260,8 @@ mod tests {
         let faulty = FaultyDevice::new(MemoryDevice::new(1 << 20));
         let (device, meter) = TimedDevice::new(Arc::clone(&faulty) as _);
         let counters = DeviceCounters::new(meter);
-        let after = |ms| MonotonicTime::from_start(MonotonicTime::now().since_boot() + Duration::from_millis(ms));
+        let start = MonotonicTime::now().since_boot();
+        let after = |ms| MonotonicTime::from_start(start + Duration::from_millis(ms));
         let told = |ms| (counters.waits(after(ms)), counters.sick(after(ms)).is_some());
         run(device.as_ref(), Op::Sync).unwrap();
         assert_eq!((told(60_000), counters.progress()), ((false, false), 1));

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
     pin::Pin,
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use pflex_proto::{
@@ -16,6 +16,7 @@ use pflex_proto::{
     status::{self, Reason},
 };
 use rand::RngExt as _;
+use tokio::time::Instant;
 use tonic::{
     Response, Status,
     metadata::{Ascii, MetadataValue},

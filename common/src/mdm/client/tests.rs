@@ -39,7 +39,7 @@ async fn a_hint_is_followed_and_a_final_answer_is_returned() {
     assert_eq!(client.leader_guess().0, Endpoint::new("127.0.0.1", 9));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_session_with_an_unanswered_request_is_not_used_again() {
     let client = client(&[1]);
     let patience = Patience { deadline: Duration::from_millis(50), attempt: Duration::from_millis(20) };
@@ -50,7 +50,7 @@ async fn a_session_with_an_unanswered_request_is_not_used_again() {
     assert!(matches!(error, Err(MdmError::NoLeader { .. })), "a new session is asked for: {error:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_overloaded_leader_is_asked_again_after_its_pause_and_not_others() {
     let client = client(&[1, 2]);
     let leader = Endpoint::new("127.0.0.1", 2);
@@ -83,7 +83,7 @@ async fn a_cancelled_write_takes_its_session_with_it() {
     assert_eq!(client.state().abandoned, Some(ClientId(7)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_attempt_without_answer_makes_the_outcome_unknown() {
     let client = client(&[1]);
     let patience = Patience { deadline: Duration::from_millis(50), attempt: Duration::from_millis(20) };
@@ -111,7 +111,7 @@ async fn members_are_learned_kept_and_forgotten_only_for_others() {
     assert_eq!(client().members(), [endpoint(1), endpoint(2)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_learned_of_members_that_are_all_gone_asks_the_configured_ones_again() {
     let client = client(&[closed_port().await]);
     client.learn_members(1, vec![Endpoint::new("127.0.0.1", closed_port().await)]).await;

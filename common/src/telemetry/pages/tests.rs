@@ -32,11 +32,15 @@ async fn port(limits: ConnectionLimits) -> (SocketAddr, tokio::sync::mpsc::Recei
 }
 
 async fn ask(address: SocketAddr, request: &str) -> String {
+    try_to_ask(address, request).await.unwrap()
+}
+
+async fn try_to_ask(address: SocketAddr, request: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    stream.read_to_string(&mut answer).await?;
+    Ok(answer)
 }
 
 #[tokio::test]
@@ -96,8 +100,8 @@ async fn readers_of_pages_hold_places_only_while_they_are_answered() {
     let mut silent = TcpStream::connect(address).await.unwrap();
     assert_eq!(silent.read(&mut [0; 1]).await.unwrap(), 0);
     for _ in 0..3 {
-        // The place is free a moment after the client has read the end.
-        while ask(address, "GET /health HTTP/1.1\r\n\r\n").await.is_empty() {}
+        // The place is free a moment after the client has read the end. Until then a connection is closed or reset.
+        while try_to_ask(address, "GET /health HTTP/1.1\r\n\r\n").await.unwrap_or_default().is_empty() {}
     }
 }
 

@@ -47,6 +47,8 @@ pub struct GroupConfig {
     pub fatal: FatalHook,
     /// The seam for fault injection.
     pub links: Links,
+    /// Added to the election timeouts, by tests whose leader must outlast a stall of the machine.
+    pub extra_election_ms: u64,
 }
 
 impl GroupConfig {
@@ -62,6 +64,7 @@ impl GroupConfig {
             read_timeout: Duration::from_secs(2),
             fatal: FatalHook::default(),
             links: Links::default(),
+            extra_election_ms: 0,
         }
     }
 
@@ -70,10 +73,10 @@ impl GroupConfig {
         let config = openraft::Config {
             cluster_name: self.cluster.to_string(),
             heartbeat_interval: HEARTBEAT_MS,
-            election_timeout_min: ELECTION_MIN_MS,
-            election_timeout_max: ELECTION_MAX_MS,
+            election_timeout_min: ELECTION_MIN_MS + self.extra_election_ms,
+            election_timeout_max: ELECTION_MAX_MS + self.extra_election_ms,
             enable_pre_vote: Some(true),
-            quorum_loss_probe_interval: Some(QUORUM_LOSS_PROBE_MS),
+            quorum_loss_probe_interval: Some(QUORUM_LOSS_PROBE_MS + 2 * self.extra_election_ms),
             // A restarted leader is elected like anybody else: it may have lost its unsynced `committed`.
             enable_leader_restore: Some(false),
             install_snapshot_timeout: INSTALL_SNAPSHOT_MS,

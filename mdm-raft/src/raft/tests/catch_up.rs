@@ -27,19 +27,17 @@ fn disk_bytes(dir: &Path) -> u64 {
 const WINDOW: u64 = 256;
 
 /// Proposes `count` commands that leave the state small and the log long.
-async fn propose_many(group: &RaftGroup, count: u64) {
+async fn propose_many(cluster: &Cluster, count: u64) {
     for first in (0..count).step_by(WINDOW as usize) {
-        let window = (first..count.min(first + WINDOW)).map(|number| {
-            let group = group.clone();
-            async move { group.propose(domain(&format!("d{}", number % 100))).await.unwrap() }
-        });
+        let window =
+            (first..count.min(first + WINDOW)).map(|number| cluster.propose(domain(&format!("d{}", number % 100))));
         futures::future::join_all(window).await;
     }
 }
 
 /// `away` commands while one member is down, snapshots every `snapshot_after`.
 async fn away_for(away: u64, snapshot_after: u64) {
-    let mut cluster = Cluster::start(3, snapshot_after).await;
+    let mut cluster = Cluster::with_lasting_leader(snapshot_after).await;
     let leader = cluster.leader().await;
     let lagging = (leader + 1) % 3;
     cluster.propose(domain("before")).await;
@@ -49,7 +47,7 @@ async fn away_for(away: u64, snapshot_after: u64) {
     let group = cluster.0[leader].group().clone();
     let dir = cluster.0[leader].dir.path().to_path_buf();
     let began = Instant::now();
-    propose_many(&group, away).await;
+    propose_many(&cluster, away).await;
     let took = began.elapsed();
     let most = disk_bytes(&dir.join("raft.db"));
     println!("{away} commands in {} ms; raft.db has {most} bytes", took.as_millis());
@@ -93,13 +91,13 @@ async fn who_was_away_for_100_000_commands_catches_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_install_cut_short_at_any_step_is_done_again() {
     for step in 1..=INSTALL_STEPS {
-        let mut cluster = Cluster::start(3, 40).await;
+        let mut cluster = Cluster::with_lasting_leader(40).await;
         let leader = cluster.leader().await;
         let lagging = (leader + 1) % 3;
         cluster.propose(domain("before")).await;
         cluster.everybody_has("before").await;
         cluster.0[lagging].kill().await;
-        propose_many(cluster.0[leader].group(), 200).await;
+        propose_many(&cluster, 200).await;
         let group = cluster.0[leader].group().clone();
         until("a cut log", || group.status().purged.filter(|id| id.index > 20)).await;
 
@@ -127,9 +125,9 @@ async fn an_install_cut_short_at_any_step_is_done_again() {
         cluster.propose(domain("after")).await;
         cluster.everybody_has("after").await;
         assert_eq!(states_differing(&cluster).await, 0, "step {step}");
-        let names = fs::read_dir(cluster.0[lagging].dir.path()).unwrap().filter_map(Result::ok);
-        let states = names.filter(|file| file.file_name().to_string_lossy().starts_with("state-")).count();
-        assert_eq!(states, 1, "step {step}: what was staged is left over");
+        let names = || fs::read_dir(cluster.0[lagging].dir.path()).unwrap().filter_map(Result::ok);
+        let states = || names().filter(|file| file.file_name().to_string_lossy().starts_with("state-")).count();
+        until(&format!("what step {step} staged to be removed"), || (states() == 1).then_some(())).await;
         cluster.stop().await;
     }
 }

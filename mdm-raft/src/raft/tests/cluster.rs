@@ -24,9 +24,7 @@ async fn the_group_outlives_its_leader_and_takes_it_back() {
     cluster.0[leader].start().await;
     cluster.everybody_has("after").await;
     cluster.everybody_has("d9").await;
-    let successor = cluster.leader().await;
-    let (revision, seen) =
-        cluster.0[successor].group().read(|state| state.domain_by_name("d3").is_some()).await.unwrap();
+    let (successor, (revision, seen)) = cluster.read(|state| state.domain_by_name("d3").is_some()).await;
     assert!(seen && revision.get() > 0);
     // Log time went on across the leaders.
     assert!(cluster.0[successor].group().log_time() >= *times.iter().min().unwrap());
@@ -35,7 +33,7 @@ async fn the_group_outlives_its_leader_and_takes_it_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_missed_what_was_cut_gets_a_snapshot() {
-    let mut cluster = Cluster::start(3, 40).await;
+    let mut cluster = Cluster::with_lasting_leader(40).await;
     cluster.propose_domains(0..5).await;
     let lagging = (cluster.leader().await + 1) % 3;
     cluster.everybody_has("d4").await;
@@ -45,8 +43,11 @@ async fn who_missed_what_was_cut_gets_a_snapshot() {
     let purged = || cluster.0[leader].group().status().purged.filter(|id| id.index > 20);
     until("a cut log", purged).await;
 
+    // Cut off until the test listens, or the snapshot could come unseen.
+    cluster.0[lagging].links.cut();
     cluster.0[lagging].start().await;
     let mut events = cluster.0[lagging].group().subscribe();
+    cluster.0[lagging].links.mend();
     cluster.everybody_has("d149").await;
     let replaced = async {
         while let Ok(committed) = events.recv().await {
@@ -75,8 +76,7 @@ async fn who_missed_what_was_cut_gets_a_snapshot() {
 async fn a_leader_without_its_group_reads_nothing_and_promises_nothing() {
     let mut cluster = Cluster::start(3, 10_000).await;
     cluster.propose(domain("before")).await;
-    let old = cluster.leader().await;
-    assert!(cluster.0[old].group().read(|_| ()).await.is_ok());
+    let (old, _) = cluster.read(|_| ()).await;
     cluster.0[old].links.cut();
 
     let read = cluster.0[old].group().read(|_| ()).await.unwrap_err();
@@ -97,7 +97,7 @@ async fn a_leader_without_its_group_reads_nothing_and_promises_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_says_who_leads() {
-    let mut cluster = Cluster::start(3, 10_000).await;
+    let mut cluster = Cluster::with_lasting_leader(10_000).await;
     let leader = cluster.leader().await;
     let follower = cluster.0[(leader + 1) % 3].group();
     let knows = || follower.leader().get().leader;
@@ -135,14 +135,11 @@ async fn a_clean_shutdown_hands_over_first() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_proposals_share_syncs() {
-    let mut cluster = Cluster::start(3, 10_000).await;
+    let mut cluster = Cluster::with_lasting_leader(10_000).await;
     let group = cluster.0[cluster.leader().await].group().clone();
     let before = group.sync_count();
     let began = Instant::now();
-    let proposals = (0..500).map(|number| {
-        let group = group.clone();
-        async move { group.propose(domain(&format!("d{}", number % 50))).await.unwrap() }
-    });
+    let proposals = (0..500).map(|number| cluster.propose(domain(&format!("d{}", number % 50))));
     futures::future::join_all(proposals).await;
     let (count, took) = (group.sync_count(), began.elapsed());
     let (writes, syncs) = (count.writes - before.writes, count.syncs - before.syncs);
@@ -162,7 +159,7 @@ async fn who_is_cut_off_knows_it_and_the_others_hear_of_one_another() {
         until("silence", || (cluster.0[cut].group().silence() > long).then_some(())).await;
         let others = cluster.0.iter().enumerate().filter(|(member, _)| *member != cut);
         for (_, member) in others {
-            assert!(member.group().silence() < long, "{:?}", member.group().silence());
+            until("the others to hear of one another", || (member.group().silence() < long).then_some(())).await;
         }
         cluster.0[cut].links.mend();
         until("news", || (cluster.0[cut].group().silence() < long).then_some(())).await;

@@ -20,7 +20,7 @@ async fn five_members_survive_the_crash_of_each_two_of_them() {
         let name = format!("without-{a}-{b}");
         cluster.propose(domain(&name)).await;
         acknowledged.push(name);
-        let leader = cluster.leader().await;
+        let (leader, _) = cluster.read(|_| ()).await;
         for name in &acknowledged {
             assert!(has(cluster.0[leader].group(), name), "{name} is lost without {a} and {b}");
         }

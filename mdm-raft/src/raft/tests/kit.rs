@@ -7,8 +7,9 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage as _},
     type_config::TypeConfigExt as _,
 };
-use pflex_proto::ids::{ClusterId, LogTime, MdmId, StoreUuid};
+use pflex_proto::ids::{ClusterId, LogTime, MdmId, Revision, StoreUuid};
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use uuid::Uuid;
 
 use crate::{
@@ -18,6 +19,7 @@ use crate::{
         log_store::LogStore,
         types::{Entry, Proposal, TypeConfig, log_id},
     },
+    state::State,
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(0xc105));
@@ -68,17 +70,32 @@ pub(super) struct Member {
     pub(super) links: Links,
     pub(super) group: Option<RaftGroup>,
     snapshot_after: u64,
+    extra_election_ms: u64,
+    /// Bound but not listening, so that the kernel gives the port to nobody else while the member is down.
+    _port: TcpSocket,
 }
 
 impl Member {
     pub(super) async fn new(node: u64, snapshot_after: u64) -> Self {
+        Self::create(node, snapshot_after, 0).await
+    }
+
+    /// A member for [`Cluster::with_lasting_leader`].
+    pub(super) async fn patient(node: u64, snapshot_after: u64) -> Self {
+        Self::create(node, snapshot_after, 60_000).await
+    }
+
+    async fn create(node: u64, snapshot_after: u64, extra_election_ms: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let identity = identity(node);
         RaftGroup::create_store(dir.path(), identity).unwrap();
-        let address = SocketAddr::from(([127, 0, 0, 1], 0));
-        let mut member = Self { dir, identity, address, links: Links::default(), group: None, snapshot_after };
+        let port = TcpSocket::new_v4().unwrap();
+        port.set_reuseaddr(true).unwrap();
+        port.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let (address, links) = (port.local_addr().unwrap(), Links::default());
+        let mut member =
+            Self { dir, identity, address, links, group: None, snapshot_after, extra_election_ms, _port: port };
         member.start().await;
-        member.address = member.group().raft_address();
         member
     }
 
@@ -87,6 +104,7 @@ impl Member {
         config.fatal = no_failure();
         config.links = self.links.clone();
         config.snapshot_after = self.snapshot_after;
+        config.extra_election_ms = self.extra_election_ms;
         config.propose_timeout = Duration::from_secs(3);
         // A member of before that was killed may still be closing its databases in the background; a process could not.
         let deadline = std::time::Instant::now() + PATIENCE;
@@ -134,6 +152,23 @@ impl Cluster {
         cluster
     }
 
+    /// Three members whose first stays leader. In other groups a stall of half a second can bring an election.
+    pub(super) async fn with_lasting_leader(snapshot_after: u64) -> Self {
+        // It grows from one member: a first election among three may fail, and would be repeated only after a minute.
+        let first = Member::patient(1, snapshot_after).await;
+        let group = first.group().clone();
+        group.bootstrap([(MdmId(1), first.node())].into()).await.unwrap();
+        let mut cluster = Self(vec![first]);
+        cluster.propose(bootstrap()).await;
+        for node in 2..=3 {
+            let member = Member::patient(node, snapshot_after).await;
+            group.add_learner(MdmId(node), member.node(), Some(PATIENCE)).await.unwrap();
+            cluster.0.push(member);
+        }
+        group.change_voters((1..=3).map(MdmId).collect()).await.unwrap();
+        cluster
+    }
+
     pub(super) fn running(&self) -> impl Iterator<Item = &RaftGroup> {
         self.0.iter().filter_map(|member| member.group.as_ref())
     }
@@ -154,6 +189,18 @@ impl Cluster {
                     return;
                 }
                 Err(error) => assert!(tokio::time::Instant::now() < deadline, "no outcome: {error}"),
+            }
+        }
+    }
+
+    /// Reads until a leader answers, and says which member that was.
+    pub(super) async fn read<T>(&self, look: impl Fn(&State) -> T) -> (usize, (Revision, T)) {
+        let deadline = tokio::time::Instant::now() + PATIENCE;
+        loop {
+            let leader = self.leader().await;
+            match self.0[leader].group().read(&look).await {
+                Ok(read) => return (leader, read),
+                Err(error) => assert!(tokio::time::Instant::now() < deadline, "no read: {error}"),
             }
         }
     }

@@ -14,9 +14,9 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_joins_and_another_leaves() {
-    let mut cluster = Cluster::start(3, 10_000).await;
+    let mut cluster = Cluster::with_lasting_leader(10_000).await;
     cluster.propose(domain("before")).await;
-    let newcomer = Member::new(4, 10_000).await;
+    let newcomer = Member::patient(4, 10_000).await;
     let leader = cluster.leader().await;
     let leaving = (leader + 1) % 3;
     let group = cluster.0[leader].group().clone();
@@ -38,25 +38,29 @@ async fn a_member_joins_and_another_leaves() {
 /// both sets of voters; nobody repeats the command here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
-    let mut cluster = Cluster::start(3, 10_000).await;
-    let newcomer = Member::new(4, 10_000).await;
-    let leader = cluster.leader().await;
-    let leaving = cluster.0[(leader + 1) % 3].identity.node;
-    let group = cluster.0[leader].group().clone();
-    group.add_learner(MdmId(4), newcomer.node(), Some(Duration::from_secs(20))).await.unwrap();
-    cluster.0.push(newcomer);
+    let (mut cluster, leader, leaving, goal, change) = loop {
+        let mut cluster = Cluster::start(3, 10_000).await;
+        cluster.0.push(Member::new(4, 10_000).await);
+        let leader = cluster.leader().await;
+        let leaving = cluster.0[(leader + 1) % 3].identity.node;
+        let goal: BTreeSet<_> = (1..=4).map(MdmId).filter(|id| *id != leaving).collect();
+        let (group, links) = (cluster.0[leader].group().clone(), cluster.0[leader].links.clone());
+        if group.add_learner(MdmId(4), cluster.0[3].node(), Some(Duration::from_secs(20))).await.is_ok() {
+            links.cut_between_the_steps_of_a_change();
+            let voters = goal.clone();
+            let change = tokio::spawn(async move { group.change_voters(voters).await });
+            until("the first step", || (links.are_cut() || change.is_finished()).then_some(())).await;
+            if links.are_cut() {
+                break (cluster, leader, leaving, goal, change);
+            }
+        }
+        println!("an election came before the first step; starting over");
+        cluster.stop().await;
+    };
     let old: BTreeSet<_> = (1..=3).map(MdmId).collect();
-    let goal: BTreeSet<_> = (1..=4).map(MdmId).filter(|id| *id != leaving).collect();
-
-    cluster.0[leader].links.cut_between_the_steps_of_a_change();
-    let change = tokio::spawn({
-        let (group, goal) = (group.clone(), goal.clone());
-        async move { group.change_voters(goal).await }
-    });
     let both = [old, goal.clone()];
-    let half = || cluster.running().filter(|group| group.status().voters == both).count() >= 1;
-    until("another member to know the first step", || (cluster.0[leader].links.are_cut() && half()).then_some(()))
-        .await;
+    let half = || (0..4).any(|other| other != leader && cluster.0[other].group().status().voters == both);
+    until("another member to know the first step", || half().then_some(())).await;
     cluster.0[leader].kill().await;
     assert!(change.await.unwrap().is_err(), "it was never told that the change was made");
 
@@ -68,8 +72,6 @@ async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
     cluster.propose(domain("after")).await;
 
     // The dead leader had the second step in its log, and nobody else had: it takes the group's.
-    // Its databases close with its last handle.
-    drop(group);
     cluster.0[leader].links.disarm();
     cluster.0[leader].links.mend();
     cluster.0[leader].start().await;
@@ -159,7 +161,7 @@ async fn a_taken_port_is_named() {
 /// It kept its certificate and its store, and says that it leads in a term of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_member_takes_over_nothing_that_has_a_leader() {
-    let mut cluster = Cluster::start(3, 10_000).await;
+    let mut cluster = Cluster::with_lasting_leader(10_000).await;
     let leader = cluster.leader().await;
     let (gone, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.0[gone].kill().await;
