@@ -1,5 +1,6 @@
 # The project's commands: the README's, CI's and a developer's are these same targets.
-# `make` alone lists them. Variables: ARGS (passed on to pflex or the script), PROFILE (default: release).
+# `make` alone lists them. Variables: ARGS (passed on to pflex or the script), PROFILE (default: release),
+# PGO=1 (builds and uses the faster, profile-guided pflex and library).
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -12,7 +13,9 @@ export PATH := $(PATH):$(HOME)/.cargo/bin
 
 PROFILE ?= release
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
-export PFLEX ?= $(abspath $(TARGET_DIR)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/pflex)
+PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
+USE_PGO := $(filter 1,$(PGO))
+export PFLEX ?= $(abspath $(TARGET_DIR)/$(if $(USE_PGO),pgo,$(PROFILE_DIR))/pflex)
 ARGS ?=
 PEER ?=
 
@@ -31,14 +34,20 @@ setup-build:
 rocksdb: setup-build ## compile librocksdb.a once for this machine and point cargo at it
 	@scripts/rocksdb.sh
 
-build: rocksdb ## compile the pflex binary
+build: rocksdb $(if $(USE_PGO),setup) ## compile the pflex binary; PGO=1 takes longer and makes it faster
+ifdef USE_PGO
+	@scripts/pgo.sh
+else
 	@echo "build: compiling pflex ($(PROFILE))"
 	@cargo build --locked --profile $(PROFILE) --package pflex --bin pflex
+endif
 
 .PHONY: library fio-engine test-fio ublk test-ublk
 # With pflex, so that both use one build of their dependencies.
 library: build ## compile the client library libpflex.so
+ifndef USE_PGO
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-client
+endif
 	@ln -sf libpflex.so $(dir $(PFLEX))libpflex.so.1
 
 fio-engine: library ## compile fio-pflex.so, an engine for the installed fio
@@ -159,8 +168,9 @@ bench-tls: setup build ## what it costs to encrypt data between hosts, in a netw
 	@scripts/bench-tls.sh $(ARGS)
 
 bench-auth: setup build ## what authorisation costs per IO; compiles a second binary that authorises nothing, for this alone
+	$(if $(USE_PGO),$(error bench-auth compares two usual builds: leave out PGO=1))
 	@cargo build --locked --profile $(PROFILE) --package pflex --bin pflex --features bench-no-auth --target-dir $(TARGET_DIR)/bench-no-auth
-	@scripts/bench-auth.sh --without $(TARGET_DIR)/bench-no-auth/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/pflex $(ARGS)
+	@scripts/bench-auth.sh --without $(TARGET_DIR)/bench-no-auth/$(PROFILE_DIR)/pflex $(ARGS)
 
 bench-telemetry: setup build ## what sending traces, metrics and logs costs 4 KiB requests
 	@scripts/bench-telemetry.sh $(ARGS)
@@ -168,7 +178,7 @@ bench-telemetry: setup build ## what sending traces, metrics and logs costs 4 Ki
 bench-mdm: build ## the MDMs beside three etcd members: writes, reads, leader kills, 100,000 volumes, 2,560 components
 	@scripts/setup.sh peers
 	@cargo build --locked --profile $(PROFILE) --package pflex-bench
-	@scripts/bench-mdm.sh --rounds 3 $(ARGS)
+	@BENCH_MDM=$${BENCH_MDM:-$(abspath $(TARGET_DIR))/$(PROFILE_DIR)/bench-mdm} scripts/bench-mdm.sh --rounds 3 $(ARGS)
 
 bench-console: setup build ## the console with 1,000 volumes and 200 viewers: first view, CPU, and from a fault to the page
 	@scripts/bench-console.sh $(ARGS)
