@@ -64,6 +64,7 @@ async fn pipelined_lists_that_nobody_reads_hold_no_memory_and_end_at_the_deadlin
     let _ = tokio::time::timeout(Duration::from_secs(3), stream.write_all(&lists)).await;
     let mut client = server.open(Form::Simple).await;
     assert_eq!(client.read(0, 512).await, vec![0; 512]);
+    assert!(stream.take_error().unwrap().is_none(), "the other client was served only after the flood had ended");
     // The server closes with requests unread, which resets the connection.
     let started = tokio::time::Instant::now();
     while stream.take_error().unwrap().is_none() {

@@ -139,7 +139,10 @@ async fn concurrent_proposals_share_syncs() {
     let group = cluster.0[cluster.leader().await].group().clone();
     let before = group.sync_count();
     let began = Instant::now();
-    let proposals = (0..500).map(|number| cluster.propose(domain(&format!("d{}", number % 50))));
+    let proposals = (0..500).map(|number| {
+        let group = group.clone();
+        async move { group.propose(domain(&format!("d{}", number % 50))).await.unwrap() }
+    });
     futures::future::join_all(proposals).await;
     let (count, took) = (group.sync_count(), began.elapsed());
     let (writes, syncs) = (count.writes - before.writes, count.syncs - before.syncs);
@@ -159,7 +162,10 @@ async fn who_is_cut_off_knows_it_and_the_others_hear_of_one_another() {
         until("silence", || (cluster.0[cut].group().silence() > long).then_some(())).await;
         let others = cluster.0.iter().enumerate().filter(|(member, _)| *member != cut);
         for (_, member) in others {
-            until("the others to hear of one another", || (member.group().silence() < long).then_some(())).await;
+            // They may have to elect first.
+            cluster.leader().await;
+            let heard = until("news", || (member.group().silence() < long).then_some(()));
+            tokio::time::timeout(2 * long, heard).await.expect("the others hear of one another");
         }
         cluster.0[cut].links.mend();
         until("news", || (cluster.0[cut].group().silence() < long).then_some(())).await;
