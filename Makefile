@@ -19,6 +19,10 @@ export PFLEX ?= $(abspath $(TARGET_DIR)/$(if $(USE_PGO),pgo,$(PROFILE_DIR))/pfle
 ARGS ?=
 PEER ?=
 
+# These compile programs of their own, which have no profile-guided build.
+WITHOUT_PGO := $(filter ublk test-ublk bench-nbd bench-auth,$(MAKECMDGOALS))
+$(if $(and $(USE_PGO),$(WITHOUT_PGO)),$(error $(WITHOUT_PGO) does not take PGO=1))
+
 .PHONY: help setup setup-build rocksdb build up down metrics-page check test test-telemetry fix demo acceptance partitions bench bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-auth bench-telemetry bench-tls bench-mdm bench-console clean deny fuzz errands deb test-deploy
 
 help: ## list the targets
@@ -36,6 +40,7 @@ rocksdb: setup-build ## compile librocksdb.a once for this machine and point car
 
 build: rocksdb $(if $(USE_PGO),setup) ## compile the pflex binary; PGO=1 takes longer and makes it faster
 ifdef USE_PGO
+	@scripts/setup.sh fio
 	@scripts/pgo.sh
 else
 	@echo "build: compiling pflex ($(PROFILE))"
@@ -67,7 +72,7 @@ up: build ## start a whole cluster on this machine: 3 MDMs, 3 SDSs, 1 SDC
 	@$(PFLEX) up $(ARGS)
 
 down: ## stop that cluster; its data stays (ARGS=--wipe removes it)
-	@[ -x $(PFLEX) ] || { echo "error: $(PFLEX) is not built, so no cluster of this clone runs" >&2; exit 1; }
+	@[ -x $(PFLEX) ] || { echo "error: $(PFLEX) is not built; if a cluster runs, give the PGO or PROFILE that it was started with" >&2; exit 1; }
 	@$(PFLEX) down $(ARGS)
 
 metrics-page: rocksdb ## write docs/METRICS.md anew after an instrument was changed
@@ -168,7 +173,6 @@ bench-tls: setup build ## what it costs to encrypt data between hosts, in a netw
 	@scripts/bench-tls.sh $(ARGS)
 
 bench-auth: setup build ## what authorisation costs per IO; compiles a second binary that authorises nothing, for this alone
-	$(if $(USE_PGO),$(error bench-auth compares two usual builds: leave out PGO=1))
 	@cargo build --locked --profile $(PROFILE) --package pflex --bin pflex --features bench-no-auth --target-dir $(TARGET_DIR)/bench-no-auth
 	@scripts/bench-auth.sh --without $(TARGET_DIR)/bench-no-auth/$(PROFILE_DIR)/pflex $(ARGS)
 

@@ -37,9 +37,12 @@ if ! is_trained; then
   export PFLEX=$instrumented/pflex
   scripts/fio-engine.sh
   env -u LLVM_PROFILE_FILE scripts/pgo-train.sh >/dev/null
-  files=("$counts"/*.profraw)
-  [ ${#files[@]} = 2 ] || die "$counts should have one file for the program and one for the library"
-  "$profdata" merge --output "$profile.new" "${files[@]}"
+  "$profdata" merge --output "$profile.new" "$counts"
+  # A part whose counts were lost would be slower than in the usual build.
+  ran=$("$profdata" show --all-functions --value-cutoff=1000 "$profile.new")
+  for part in pflex_sds pflex_sdc3nbd openraft pflex_submit; do
+    grep -q "$part" <<<"$ran" || die "the training left no counts of $part"
+  done
   # Cargo would not compile dependencies again for new counts under the same name.
   rm -rf "$target_dir/pgo"
   mv "$profile.new" "$profile"

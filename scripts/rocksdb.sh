@@ -119,7 +119,7 @@ if ! is_complete "$dir/librocksdb.a"; then
   is_complete "$dir/librocksdb.a" || build
   exec 9>&-
   # Cargo does not notice that a library was replaced.
-  rm -rf "$target_dir"/*/.fingerprint/librocksdb-sys-*
+  rm -rf "$target_dir"/{*,*/*}/.fingerprint/librocksdb-sys-*
 fi
 
 config=$root/.cargo/config.toml

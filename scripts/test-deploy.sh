@@ -42,7 +42,7 @@ if [[ $* = *upgrade* ]] && [ -z "${PREVIOUS:-}" ]; then
     mkdir -p "$source"
     git -C "$root" archive $previous_commit | tar -x -C "$source" ||
       die "this clone lacks $previous_commit: run 'git fetch --unshallow', or give PREVIOUS=BINARY"
-    env -u PFLEX -u MAKEFLAGS -u CARGO_TARGET_DIR make -C "$source" build PROFILE=release
+    env -u PFLEX -u PGO -u MAKEFLAGS -u CARGO_TARGET_DIR make -C "$source" build PROFILE=release
     strip -o "$PREVIOUS.new" "$source/target/release/pflex"
     mv "$PREVIOUS.new" "$PREVIOUS"
     rm -rf "$source"
