@@ -11,7 +11,7 @@ disk_daemon='' disk_root=/mnt/pflex
 disk_namespaces() { # THE SCRIPT'S ARGUMENTS...
   [ -z "${PFLEX_OWN_NAMESPACES:-}" ] || return 0
   [ "$(id -u)" = 0 ] || die "a volume becomes a disk by a mount and a loop device, which needs root"
-  [ -e /dev/fuse ] && [ -e /dev/loop-control ] || die "there is no /dev/fuse or no /dev/loop-control here"
+  [[ -e /dev/fuse && -e /dev/loop-control ]] || die "there is no /dev/fuse or no /dev/loop-control here"
   PFLEX_OWN_NAMESPACES=1 exec setpriv --pdeathsig KILL unshare --mount --pid --ipc --fork --kill-child --mount-proc "$0" "$@"
 }
 
@@ -30,7 +30,7 @@ disk_attach() {
 disk_detach() {
   # The kernel lets go of the file a moment after the unmounting.
   wait_for 20 "the loop device to let go" sh -c "! losetup --associated '$disk_root/disk/file' | grep -q ."
-  kill -TERM "$disk_daemon" && wait "$disk_daemon" || true
+  if kill -TERM "$disk_daemon"; then wait "$disk_daemon" || true; fi
   disk_daemon=''
 }
 
