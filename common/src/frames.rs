@@ -18,6 +18,8 @@ const READ_SIZE: usize = 128 << 10;
 /// Room below which a fresh buffer is taken: a read of less would cost a system call for little. A buffer for each read
 /// would be worse still, because frames that are still being worked on hold the one before.
 const LEAST_READ_SIZE: usize = 16 << 10;
+/// A payload that takes more than one read begins on such a boundary in memory, so that it can go to a disk without a copy.
+const PAGE_SIZE: usize = 4096;
 
 /// Why no more frames come.
 #[derive(Debug, thiserror::Error)]
@@ -118,7 +120,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let header = FrameHeader::parse(&raw_header)?;
         let total = HEADER_SIZE + header.rest_len();
         if self.buffer.len() < total {
-            self.make_room(total - self.buffer.len());
+            if header.payload_len as usize > READ_SIZE {
+                self.make_aligned_room(HEADER_SIZE + header.body_len as usize, total);
+            } else {
+                self.make_room(total - self.buffer.len());
+            }
             return Ok(None);
         }
         let mut frame = self.buffer.split_to(total).freeze();
@@ -137,6 +143,19 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if self.buffer.capacity() - self.buffer.len() < missing.max(LEAST_READ_SIZE) {
             self.buffer.reserve(missing.max(READ_SIZE));
         }
+    }
+
+    /// Room for the whole frame that has begun, with its payload at the start of a page.
+    fn make_aligned_room(&mut self, payload_at: usize, total: usize) {
+        let padding = |buffer: &BytesMut| buffer.as_ptr().wrapping_add(payload_at).align_offset(PAGE_SIZE);
+        if self.buffer.capacity() >= total && padding(&self.buffer) == 0 {
+            return;
+        }
+        let mut fresh = BytesMut::with_capacity(total + PAGE_SIZE);
+        fresh.resize(padding(&fresh), 0);
+        fresh.advance(fresh.len());
+        fresh.extend_from_slice(&self.buffer);
+        self.buffer = fresh;
     }
 }
 
@@ -269,6 +288,23 @@ mod tests {
         }
         assert!(reader.next().await.unwrap().is_none());
         sender.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn large_payloads_begin_at_a_page_whatever_came_before() {
+        let payloads: Vec<Bytes> = [1 << 20, 77, 256 << 10, 1 << 20, 4096, (1 << 20) - 3]
+            .map(|length| (0..length).map(|at: usize| (at % 251) as u8).collect())
+            .into();
+        let mut queue = FrameQueue::default();
+        payloads.iter().for_each(|payload| queue.push(FrameKind::Write, 1, &7_u64, payload.clone()));
+        let (mut near, far) = tokio::io::duplex(50_001);
+        tokio::spawn(async move { queue.send_all(&mut near).await });
+        let mut reader = FrameReader::new(far);
+        for payload in payloads {
+            let frame = reader.next().await.unwrap().unwrap();
+            assert!(frame.payload == payload && frame.message::<u64>().unwrap() == 7);
+            assert!(payload.len() <= READ_SIZE || frame.payload.as_ptr().addr().is_multiple_of(PAGE_SIZE));
+        }
     }
 
     #[tokio::test]

@@ -6,14 +6,8 @@
 //! 1,240 us (median) in one file and 48 us in two. A raw block device has no such coupling and needs one path only.
 //!
 //! Durable writes use O_DIRECT and O_DSYNC where the file system takes them (50 us instead of 58 us for buffered write
-//! and fdatasync, and no page cache used up); data is buffered, so that what was just written or read is served from
-//! memory. Both never touch the same bytes, so the two views cannot disagree.
-//!
-//! Tried with writes of data, on 2026-11-23, and left out: O_DIRECT from 64 KiB on, and RWF_DONTCACHE. In a virtual machine whose host
-//! has to find each page that the cache grows by, copying a MiB there takes 4 to 6 ms of CPU instead of 0.4, and a first fill went from
-//! 110 to 250 MiB/s without it. But what was written was then read from the disk: 10,000 reads of 4 KiB a second, not 28,000.
-//! Direct and buffered writes side by side need care, besides: a direct one that shares a large folio with a dirty page fails
-//! the file's next sync.
+//! and fdatasync, and no page cache used up). Small data is buffered, so that what was just written or read is served from
+//! memory; large data mostly goes past the cache (`direct`). Durable and buffered writes never touch the same bytes.
 
 use std::{
     fs::{File, OpenOptions},
@@ -33,7 +27,9 @@ use rustix::{
 };
 
 use super::{
-    AlignedBuffer, Completion, Device, DeviceError, Done, Op, Outcome, ground,
+    AlignedBuffer, Completion, Device, DeviceError, Done, Op, Outcome,
+    direct::Direct,
+    ground,
     lane::{Job, Lane},
     total,
     uring::UringDevice,
@@ -41,8 +37,8 @@ use super::{
 
 /// Threads that read: enough to keep a solid-state disk's queue busy.
 const READ_THREADS: usize = 4;
-/// Threads that write data: large writes and the checkpoint.
-const WRITE_THREADS: usize = 3;
+/// Threads that write data: large writes and the checkpoint. Both wait for the disk.
+const WRITE_THREADS: usize = 4;
 /// Zeros written at once while the journal region is made.
 const FILL_BYTES: usize = 1 << 20;
 /// Pieces in one vectored write; Linux takes 1,024.
@@ -190,6 +186,8 @@ impl Device for FileDevice {
 
 struct Files {
     data: File,
+    /// The same file, for large reads and writes.
+    uncached: Direct,
     /// The front part, if it has a file of its own.
     front: Option<File>,
     /// Where durable writes to the front (or everything) go, and those to the data file.
@@ -228,7 +226,8 @@ impl Files {
         front.as_ref().map_or(Ok(()), File::sync_data)?;
         let capacity = front_bytes + data_bytes;
         let sparse = config.sparse;
-        Ok(Self { data, front, durable_front, durable_data, front_bytes, capacity, direct, is_block, sparse })
+        let uncached = Direct::open(&config.path)?;
+        Ok(Self { data, uncached, front, durable_front, durable_data, front_bytes, capacity, direct, is_block, sparse })
     }
 
     /// The file and the offset in it of an extent, which must not straddle the two files.
@@ -249,10 +248,7 @@ impl Files {
 
     fn perform(&self, op: Op) -> io::Result<Done> {
         match op {
-            Op::Read { offset, length } => {
-                let (file, at) = self.place(offset, length as u64)?;
-                return read(file, at, length).map(Done::Read);
-            }
+            Op::Read { offset, length } => return self.read(offset, length).map(Done::Read),
             Op::Write { offset, data } => self.write(offset, &data)?,
             Op::WriteMany { writes } => {
                 writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?;
@@ -285,9 +281,23 @@ impl Files {
         Ok(Done::Ok)
     }
 
+    fn read(&self, offset: u64, length: usize) -> io::Result<BytesMut> {
+        let (file, at) = self.place(offset, length as u64)?;
+        if offset >= self.front_bytes
+            && let Some(bytes) = self.uncached.try_read(at, length)?
+        {
+            return Ok(bytes);
+        }
+        read_cached(file, at, length)
+    }
+
     fn write(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        let (file, at) = self.place(offset, total(data))?;
-        write_pieces(file, at, data)
+        let length = total(data);
+        let (file, at) = self.place(offset, length)?;
+        if offset >= self.front_bytes && self.uncached.try_write(at, data)? {
+            return Ok(());
+        }
+        self.uncached.between_writes(at, length, || write_pieces(file, at, data))
     }
 
     /// The kernel drops only clean pages, so this cannot lose a later write. A failure costs nothing but memory.
@@ -306,7 +316,7 @@ impl Files {
 }
 
 /// Reads into memory that is not cleared first: clearing takes nearly as long as the copy from the page cache.
-fn read(file: &File, offset: u64, length: usize) -> io::Result<BytesMut> {
+fn read_cached(file: &File, offset: u64, length: usize) -> io::Result<BytesMut> {
     let mut buffer = Vec::with_capacity(length);
     while buffer.len() < length {
         let at = offset + buffer.len() as u64;

@@ -9,6 +9,7 @@
 
 mod aligned;
 pub mod conformance;
+mod direct;
 mod faulty;
 mod file;
 pub mod ground;
