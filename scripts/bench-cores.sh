@@ -18,6 +18,12 @@ row() { printf '%-10s %7s %11s %7s %14s %14s %7s\n' "$@"; }
 measure() (
   devices=$1 volumes=()
   cluster_start cores 22760 --devices "$devices" --device-size 4GiB
+  # Servers and client run without polling, which would count as work.
+  for server in sds1 sds2 sds3; do
+    process_stop $server
+    PFLEX_SDS_BUSY_POLL_US=0 process_start $server
+    wait_for 60 "$server to be back" "$pflex" status --check
+  done
   for volume in v1 v2 v3 v4; do
     volume_ready $volume 128MiB || die "the volume $volume cannot be opened"
     volumes+=("--name=$volume" --ioengine=nbd "--uri=$(nbd_uri $volume)")
@@ -25,7 +31,6 @@ measure() (
   fio --rw=write --bs=1m --size=128m "${volumes[@]}" >/dev/null
   for threads in 1 2 4; do
     process_stop sdc1
-    # Without polling, which would count as work.
     PFLEX_SDC_DATA_THREADS=$threads PFLEX_SDC_BUSY_POLL_US=0 process_start sdc1
     wait_for 20 "the volumes" nbdinfo --size "$(nbd_uri v4)"
     for rw in randread randwrite; do

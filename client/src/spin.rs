@@ -5,8 +5,7 @@
 
 use std::{cell::RefCell, task::Waker, time::Duration};
 
-use pflex_common::clock::MonotonicTime;
-use pflex_sdc::busy_poll::BusyPoll;
+use pflex_common::{busy_poll::BusyPoll, clock::MonotonicTime};
 
 thread_local! {
     /// The waker of the call that this thread waits in. The standby thread has none, so it never polls.
@@ -24,7 +23,7 @@ pub(crate) fn before_sleep(limit: Duration) {
     if let Some(caller) = CALLER.take()
         && with_history(limit, BusyPoll::looks_again)
     {
-        std::thread::yield_now();
+        with_history(limit, |history, _| history.give_way());
         caller.wake();
     }
 }

@@ -4,8 +4,10 @@
 //! [`shutdown`], [`telemetry`], [`net`] (every socket goes through it), [`frames`] (the data plane's envelope over a
 //! socket), [`mdm`] (the leader-following client), [`map`] (the cluster map and its watch), [`registration`] (how an
 //! SDS or SDC introduces itself), [`host`] (what a process says of its machine), [`histogram`] (how long things took),
-//! [`tls`] (certificates from files), [`certificate`] (whom the cluster's own certificates name).
+//! [`tls`] (certificates from files), [`certificate`] (whom the cluster's own certificates name), [`busy_poll`] (when a
+//! thread looks again before it sleeps).
 
+pub mod busy_poll;
 pub mod certificate;
 pub mod clock;
 pub mod durable;

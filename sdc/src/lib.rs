@@ -4,7 +4,6 @@
 //! splitting, routing, sessions, retries), `buffers` (what both do with sockets), [`daemon`] (the process around them).
 
 pub mod block;
-pub mod busy_poll;
 mod cipher;
 pub mod daemon;
 pub mod engine;

@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use pflex_common::busy_poll::{BUSY_POLL_US, MOST_BUSY_POLL_US};
 use pflex_common::net::{Endpoint, Port, Written, ports};
 use pflex_common::registration::{is_legal_name, quoted};
 use serde::{Deserialize, Serialize};
-
-use crate::nbd::BUSY_POLL_US;
 
 /// As written. Only `mdm` has no default: everything else comes from the discovery registry.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -116,8 +115,6 @@ const fn default_busy_poll_us() -> u64 {
 const MOST_THREADS_UNASKED: usize = 4;
 /// The most that can be asked for.
 const MOST_THREADS: usize = 64;
-/// Longer than any request takes that a client sends as soon as it has its answer; more would only burn the processor.
-const MOST_BUSY_POLL_US: u64 = 10_000;
 /// The longest path of a unix socket on Linux.
 const MOST_SOCKET_PATH: usize = 107;
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, stream::FuturesUnordered};
+use pflex_common::busy_poll::BusyPoll;
 use pflex_common::clock::MonotonicTime;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, Sleep};
@@ -35,7 +36,6 @@ use super::request::{self, Answer, Command, Parsed, Request};
 use super::wire::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation};
 use crate::block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload};
 use crate::buffers::{Output, poll_fill};
-use crate::busy_poll::{BusyPoll, poll_again};
 
 /// Requests of one connection that run at the same time. Clients keep at most 64 to 128 in flight.
 const MAX_REQUESTS: usize = 512;
@@ -320,7 +320,7 @@ where
     fn look_again(&mut self, context: &mut Context<'_>) {
         let is_answered = self.running == 0 && self.output.len() == 0 && self.intake == Intake::Open;
         if self.busy_poll.is_on() && is_answered && self.busy_poll.looks_again(MonotonicTime::now()) {
-            poll_again(context);
+            self.busy_poll.poll_again(context);
         }
     }
 

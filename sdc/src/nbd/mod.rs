@@ -2,7 +2,7 @@
 //!
 //! From the protocol document of the NBD project (doc/proto.md of 2026-05, and its extension-ext-header branch for extended
 //! headers; its words are used for names). The protocol itself does no I/O: [`handshake`], [`request`] and `reply` turn bytes
-//! into values and back; `negotiation` and `connection` move the bytes, `budget` bounds their memory, [`crate::busy_poll`] saves
+//! into values and back; `negotiation` and `connection` move the bytes, `budget` bounds their memory, [`pflex_common::busy_poll`] saves
 //! wake-ups, [`server`] accepts.
 //! What a client sends is never trusted: a breach of the protocol ends its connection only.
 //!
@@ -20,5 +20,4 @@ mod negotiation;
 mod reply;
 
 pub use connection::ConnectionError;
-pub(crate) use server::BUSY_POLL_US;
 pub use server::{NbdServer, ServerLimits};

@@ -1,8 +1,9 @@
 //! The configuration of an SDS: as written in its file, and as checked.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use pflex_common::{
+    busy_poll::{BUSY_POLL_US, MOST_BUSY_POLL_US},
     net::{Endpoint, Port, Written, ports},
     registration::{is_legal_name, quoted},
 };
@@ -36,6 +37,10 @@ pub struct ConfigFile {
     /// Where the management plane listens, if not at the address that others are told.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_management: Option<Endpoint>,
+    /// How long a data thread looks for its next event before it sleeps; 0 is never. It is written only if it was given, because
+    /// release 0.2 refuses the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub busy_poll_us: Option<u64>,
     /// Its devices.
     #[serde(default)]
     pub device: Vec<DeviceFile>,
@@ -103,6 +108,7 @@ pub struct SdsConfig {
     pub(crate) data: Port,
     pub(crate) control: Port,
     pub(crate) management: Port,
+    pub(crate) busy_poll: Duration,
     pub(crate) devices: Vec<DeviceFile>,
 }
 
@@ -126,6 +132,9 @@ pub enum ConfigError {
         /// As written.
         size: u64,
     },
+    /// A thread that never sleeps.
+    #[error("`busy_poll_us` is {0}; at most {MOST_BUSY_POLL_US}")]
+    BusyPoll(u64),
     /// The same path twice.
     #[error("device {0} is listed twice; remove one")]
     Twice(PathBuf),
@@ -154,6 +163,10 @@ impl ConfigFile {
                 return Err(ConfigError::Twice(device.path.clone()));
             }
         }
+        let busy_poll_us = self.busy_poll_us.unwrap_or(BUSY_POLL_US);
+        if busy_poll_us > MOST_BUSY_POLL_US {
+            return Err(ConfigError::BusyPoll(busy_poll_us));
+        }
         let [data, control, management] = ports([
             Written { told: self.data, listen: self.listen_data },
             Written { told: self.control, listen: self.listen_control },
@@ -166,6 +179,7 @@ impl ConfigFile {
             data,
             control,
             management,
+            busy_poll: Duration::from_micros(busy_poll_us),
             devices: self.device,
         })
     }
@@ -199,6 +213,7 @@ mod tests {
             listen_data: None,
             listen_control: None,
             listen_management: None,
+            busy_poll_us: None,
             device: vec![device("/tmp/x/device0")],
         }
     }
@@ -211,6 +226,8 @@ mod tests {
         assert!(matches!(ConfigFile { device: vec![], ..file() }.validate(), Err(ConfigError::Devices(0))));
         let small = DeviceFile { size_bytes: 4096, ..device("/d") };
         assert!(matches!(ConfigFile { device: vec![small], ..file() }.validate(), Err(ConfigError::TooSmall { .. })));
+        let sleepless = ConfigFile { busy_poll_us: Some(10_001), ..file() };
+        assert!(matches!(sleepless.validate(), Err(ConfigError::BusyPoll(10_001))));
         let twice = vec![device("/d"), device("/d")];
         assert!(matches!(ConfigFile { device: twice, ..file() }.validate(), Err(ConfigError::Twice(_))));
     }

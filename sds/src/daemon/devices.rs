@@ -407,6 +407,7 @@ mod tests {
 
     fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {
         SdsConfig {
+            busy_poll: std::time::Duration::ZERO,
             name: "s".to_owned(),
             mdm: Vec::new(),
             data_dir: dir.join("data"),

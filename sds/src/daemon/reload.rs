@@ -172,8 +172,8 @@ impl Newcomers<'_> {
     /// Says what is in the file and not done.
     fn compare(&self, fresh: &SdsConfig) {
         let of = |config: &SdsConfig| {
-            let SdsConfig { name, mdm, data_dir, data, control, management, devices: _ } = config.clone();
-            (name, mdm, data_dir, data, control, management)
+            let SdsConfig { name, mdm, data_dir, data, control, management, busy_poll, devices: _ } = config.clone();
+            (name, mdm, data_dir, data, control, management, busy_poll)
         };
         if of(fresh) != of(self.config) {
             warn!("the configuration has changed in more than its devices; the rest counts at the next start");
@@ -212,7 +212,14 @@ impl Newcomers<'_> {
         self.registered = registered;
         let (file, opened_uuid) = (open.file.clone(), open.opened.superblock.uuid);
         let path = file.path.clone();
-        let common = Common { cluster, sds, opened_at, registered, reports: self.reports.clone() };
+        let common = Common {
+            cluster,
+            sds,
+            opened_at,
+            registered,
+            busy_poll: self.config.busy_poll,
+            reports: self.reports.clone(),
+        };
         let handle = common.start(id, open)?;
         feeds.spawn(feed_maps(Arc::clone(self.server), handle.clone(), self.watcher.clone()));
         // No await since the thread was made: whoever stops the devices finds it here.

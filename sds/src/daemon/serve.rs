@@ -66,7 +66,14 @@ pub(super) async fn serve(
     let registration::Devices { ids, registered, generation, rows } = known;
     emptied.retain(|uuid| open.iter().all(|device| device.opened.superblock.uuid != *uuid));
     let (reports, report_queue) = mpsc::channel(MAX_REPORTS);
-    let common = service::Common { cluster, sds: id, opened_at, registered, reports: reports.clone() };
+    let common = service::Common {
+        cluster,
+        sds: id,
+        opened_at,
+        registered,
+        busy_poll: config.busy_poll,
+        reports: reports.clone(),
+    };
     let handles = start_devices(&config.name, common, ids, open)?;
     let server = Arc::new(Server {
         name: config.name.clone(),

@@ -1,6 +1,6 @@
 //! Puts a device into service: the data thread of one that was opened and registered, and the maps that it is fed.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use pflex_common::{clock::MonotonicTime, map};
 use pflex_proto::ids::{ClusterId, DeviceId, Member, Revision, SdsId};
@@ -16,6 +16,7 @@ pub(super) struct Common {
     pub(super) opened_at: MonotonicTime,
     /// The revision of the map that has their registration.
     pub(super) registered: Revision,
+    pub(super) busy_poll: Duration,
     pub(super) reports: mpsc::Sender<Report>,
 }
 
@@ -33,6 +34,7 @@ impl Common {
             opened_at: self.opened_at,
             registered: self.registered,
             departed_grace: worker::DEPARTED_GRACE,
+            busy_poll: self.busy_poll,
             reports: self.reports.clone(),
         };
         worker::spawn(worker).map_err(SdsError::Threads)

@@ -31,6 +31,7 @@ mod orphans;
 mod pair;
 mod pending;
 mod placement;
+mod polling;
 mod publish;
 mod rates;
 mod renewal;

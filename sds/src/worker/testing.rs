@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pflex_common::clock::MonotonicTime;
+use pflex_common::{busy_poll::BUSY_POLL_US, clock::MonotonicTime};
 use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Member, Revision, SdsId};
 use tokio::sync::mpsc;
 
@@ -72,6 +72,7 @@ pub(super) fn config_of(
         opened_at: MonotonicTime::now(),
         registered: Revision(1),
         departed_grace: std::time::Duration::ZERO,
+        busy_poll: std::time::Duration::from_micros(BUSY_POLL_US),
         reports,
     };
     (config, queue)

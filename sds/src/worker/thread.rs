@@ -32,6 +32,8 @@ pub(crate) struct WorkerConfig {
     pub(crate) registered: Revision,
     /// How long a copy that lost its place is kept.
     pub(crate) departed_grace: Duration,
+    /// How long the thread looks for the next event before it sleeps.
+    pub(crate) busy_poll: Duration,
     pub(crate) reports: mpsc::Sender<Report>,
 }
 

@@ -39,6 +39,7 @@ use super::{
     moves::Moves,
     orphans::{Orphans, SWEEP_EVERY},
     pending::{Asks, Pending, PendingRequests},
+    polling::Polling,
     renewal::Renewal,
     resync::Resync,
     scrub::Scrub,
@@ -104,6 +105,7 @@ pub(super) struct Worker {
     /// One for each row that is being deleted.
     pub(super) forgotten: mpsc::UnboundedSender<(PgId, Result<(), MetaError>)>,
     lanes: Lanes,
+    polling: Polling,
     last_uses: MonotonicTime,
     last_sweep: MonotonicTime,
     last_look: MonotonicTime,
@@ -179,6 +181,7 @@ impl Worker {
                 remembered,
                 forgotten: forgotten_receiver,
             },
+            polling: Polling::new(config.busy_poll),
             last_uses: MonotonicTime::now(),
             last_sweep: MonotonicTime::now(),
             last_look: MonotonicTime::now(),
@@ -211,6 +214,7 @@ impl Worker {
                 durable = poll_fn(|context| self.store.poll_gathering(context)) => self.on_durable(durable),
                 _ = self.lanes.incoming.peers.recv_many(&mut peer_frames, BATCH) => self.on_incoming(&mut peer_frames),
                 _ = self.lanes.fetched.recv_many(&mut fetched, BATCH) => {
+                    self.polling.note_event();
                     for fetched in fetched.drain(..) {
                         self.on_fetched(fetched);
                         self.decide();
@@ -227,6 +231,7 @@ impl Worker {
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 () = tokio::task::yield_now(), if self.moves.has_work() => {}
                 () = gathering.read_sockets(), if may_gather => self.store.end_gathering(),
+                () = self.polling.keep_awake() => {}
             }
             self.settle();
             self.sort_if_ready().await;
@@ -301,6 +306,10 @@ impl Worker {
     fn on_frame(&mut self, id: ConnectionId, frame: Frame) {
         // Frames of a connection that was closed here meanwhile are as lost as those still in the socket.
         let Some(party) = self.connections.get(id).map(|connection| connection.party) else { return };
+        // Leases are renewed on an idle device, too.
+        if !matches!(party, Party::Lease(_)) {
+            self.polling.note_event();
+        }
         match party {
             Party::Sdc { sdc, process } => self.on_client_frame(id, sdc, process, frame),
             Party::Replication(member) => self.on_peer_frame(id, member, &frame),
@@ -416,6 +425,7 @@ impl Worker {
     pub(super) fn on_durable(&mut self, durable: Result<Vec<store::Durable>, store::Poison>) {
         match durable {
             Ok(durable) => {
+                self.polling.note_event();
                 for store::Durable { pg, through } in durable {
                     let Some(slot) = self.slots.get_mut(&pg) else { continue };
                     if let Some(through) = slot.durable(through) {

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pflex_common::busy_poll::BUSY_POLL_US;
 use pflex_common::net::Peer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -25,9 +26,6 @@ use crate::block::Exports;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// A silent peer is probed after this time, so that the connections of dead machines go away.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-
-/// `ServerLimits::busy_poll` by default.
-pub(crate) const BUSY_POLL_US: u64 = 100;
 
 /// The bounds of a server.
 #[derive(Clone, Copy, Debug)]

@@ -1,0 +1,162 @@
+//! Looking again for a moment before going to sleep.
+//!
+//! A client at depth 1 sends its next request some microseconds after a reply. To sleep in between costs more than the
+//! request: an idle processor has to be woken, tens of microseconds in a virtual machine. So a connection that has answered
+//! everything looks again for a while, as long as that pays: the kernel's halt polling decides alike
+//! (Documentation/virt/guest-halt-polling.rst).
+//!
+//! Whoever looks again yields the processor in between. A thread that computes takes it then for a whole time slice, whereas a
+//! sleeper would have been woken at once. So [`Yields`] ends all looking while the host is busy with such work.
+
+use std::pin::pin;
+use std::task::Context;
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+
+/// The setting `busy_poll_us` by default.
+pub const BUSY_POLL_US: u64 = 100;
+/// Longer than any wait that is worth looking through; more would only burn the processor.
+pub const MOST_BUSY_POLL_US: u64 = 10_000;
+
+/// A thread that keeps the processor for longer is busy with something else than our requests.
+const LONG_YIELD: Duration = Duration::from_millis(1);
+/// After a long yield there is none for this time, so that such a thread takes only a few per cent.
+const YIELD_PAUSE: Duration = Duration::from_millis(100);
+/// So many long waits in a row, and the next one is slept from its beginning.
+const VAIN: u8 = 3;
+
+/// Whether one NBD connection, or one thread that calls the library, looks again.
+#[derive(Clone, Copy, Debug)]
+pub struct BusyPoll {
+    /// How long it looks at most; zero is never.
+    most: Duration,
+    waiting_since: Option<MonotonicTime>,
+    vain: u8,
+    yields: Yields,
+}
+
+impl BusyPoll {
+    /// Looks again for up to `most` of each wait.
+    pub fn new(most: Duration) -> Self {
+        Self { most, waiting_since: None, vain: 0, yields: Yields::default() }
+    }
+
+    /// Whether it ever looks again.
+    pub fn is_on(&self) -> bool {
+        !self.most.is_zero()
+    }
+
+    /// There is nothing to do: whether to look again at once. A wait shorter than `most` makes the next one be looked through too.
+    pub fn looks_again(&mut self, now: MonotonicTime) -> bool {
+        let since = *self.waiting_since.get_or_insert(now);
+        self.vain < VAIN && now.since(since) < self.most && self.yields.may_yield(now)
+    }
+
+    /// Something came.
+    pub fn came(&mut self, now: MonotonicTime) {
+        if let Some(since) = self.waiting_since.take() {
+            self.vain = if now.since(since) <= self.most { 0 } else { VAIN.min(self.vain + 1) };
+        }
+    }
+
+    /// Lets every other thread run that could, between two looks.
+    pub fn give_way(&mut self) {
+        self.yields.give_way();
+    }
+
+    /// Has this task polled again after one look at the sockets. Every other task and thread that could run goes first.
+    pub fn poll_again(&mut self, context: &mut Context<'_>) {
+        // Its first poll puts the task behind the runtime's next look at its sockets.
+        let _pending = pin!(tokio::task::yield_now()).poll(context);
+        self.give_way();
+    }
+}
+
+/// Yields the processor, unless that has just proved expensive.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Yields {
+    last_long: Option<MonotonicTime>,
+}
+
+impl Yields {
+    /// Whether the last long yield is long enough ago.
+    pub fn may_yield(&self, now: MonotonicTime) -> bool {
+        self.last_long.is_none_or(|at| now.since(at) >= YIELD_PAUSE)
+    }
+
+    /// Lets every other thread run that could, if [`Self::may_yield`].
+    pub fn give_way(&mut self) {
+        let before = MonotonicTime::now();
+        if self.may_yield(before) {
+            std::thread::yield_now();
+            self.yielded(before, MonotonicTime::now());
+        }
+    }
+
+    fn yielded(&mut self, from: MonotonicTime, to: MonotonicTime) {
+        if to.since(from) > LONG_YIELD {
+            self.last_long = Some(to);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MOST: Duration = Duration::from_micros(100);
+
+    fn at(micros: u64) -> MonotonicTime {
+        MonotonicTime::from_start(Duration::from_micros(micros))
+    }
+
+    /// Waits from `from` to `to`; how long it looked again.
+    fn wait(busy: &mut BusyPoll, from: u64, to: u64) -> u64 {
+        let looked = (from..to).take_while(|now| busy.looks_again(at(*now))).count();
+        busy.came(at(to));
+        looked as u64
+    }
+
+    #[test]
+    fn a_short_wait_is_looked_through_and_a_long_one_up_to_the_limit() {
+        let mut busy = BusyPoll::new(MOST);
+        assert_eq!(wait(&mut busy, 0, 40), 40);
+        assert_eq!(wait(&mut busy, 50, 5_000), 100);
+    }
+
+    #[test]
+    fn long_waits_end_it_and_a_short_one_begins_it_anew() {
+        let mut busy = BusyPoll::new(MOST);
+        let looked: Vec<_> = (0..5).map(|n| wait(&mut busy, n * 1_000, n * 1_000 + 500)).collect();
+        assert_eq!(looked, [100, 100, 100, 0, 0]);
+        assert_eq!(wait(&mut busy, 10_000, 10_050), 0, "slept, and too short for that");
+        assert_eq!(wait(&mut busy, 11_000, 11_050), 50);
+    }
+
+    #[test]
+    fn a_long_yield_is_followed_by_a_time_without_any() {
+        let mut yields = Yields::default();
+        yields.yielded(at(0), at(300));
+        assert!(yields.may_yield(at(301)));
+        yields.yielded(at(1_000), at(4_000));
+        assert!(!yields.may_yield(at(103_999)));
+        assert!(yields.may_yield(at(104_000)));
+    }
+
+    /// Beside a thread that computes, a wait is long whenever it is looked through, and short whenever it is slept.
+    #[test]
+    fn on_a_busy_host_a_short_wait_does_not_begin_it_anew() {
+        let mut busy = BusyPoll::new(MOST);
+        busy.yields.yielded(at(0), at(3_000));
+        assert_eq!(wait(&mut busy, 3_000, 3_050) + wait(&mut busy, 4_000, 4_050), 0);
+        assert_eq!(wait(&mut busy, 103_000, 103_050), 50);
+    }
+
+    #[test]
+    fn switched_off_it_never_looks_again() {
+        let mut busy = BusyPoll::new(Duration::ZERO);
+        assert!(!busy.is_on());
+        assert_eq!(wait(&mut busy, 0, 10) + wait(&mut busy, 20, 20) + wait(&mut busy, 30, 31), 0);
+    }
+}
