@@ -310,7 +310,7 @@ impl Pair {
             assert!(matches!(outcome, Outcome::Flushed { .. }), "its memory is the present one: {outcome:?}");
             return writes.filter(|write| covered.contains(&write.request)).for_each(|write| write.promised = true);
         }
-        if self.volumes.is_some() && matches!(outcome, Outcome::Refused(Refusal::NoSpace { .. })) {
+        if self.volumes.is_some() && matches!(outcome, Outcome::Refused(Refusal::NoSpace { .. } | Refusal::Cancelled)) {
             return self.history.values_mut().for_each(|writes| writes.retain(|write| write.request != request));
         }
         assert!(matches!(outcome, Outcome::Written { .. }), "there is space for all of it: {outcome:?}");
@@ -570,6 +570,8 @@ fn power_cut_at_both_copies_loses_nothing_answered_and_leaves_them_equal() {
     }
     // This life merges nothing by chance.
     run(14_268_808_555_332_269_055, Kind::Layers, None);
+    // In this one a snapshot comes while writes wait for room, and zeros go over them.
+    run(13_140_256_218_999_812_031, Kind::Layers, None);
 }
 
 #[test]

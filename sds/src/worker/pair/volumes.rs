@@ -101,7 +101,20 @@ impl Pair {
     pub(super) fn change_volumes(&mut self) {
         if let Some(volumes) = &mut self.volumes {
             volumes.change(&mut self.random);
+            self.call_back();
             self.tell_trees();
+        }
+    }
+
+    /// L6, which the data thread's gate sees to: a write that is not ordered yet never lands in a snapshot.
+    fn call_back(&mut self) {
+        let Some(volumes) = &self.volumes else { return };
+        let is_closed = |layer| volumes.all.contains(&Volume { head: layer, frozen: true });
+        for (place, writes) in &self.history {
+            let of = pg(place.index.0);
+            let late = writes.iter().filter(|write| !write.ordered && is_closed(write.layer));
+            let leader = self.leader(of);
+            self.copies[leader].worker.events.extend(late.map(|write| (of, Event::Cancel { request: write.request })));
         }
     }
 
