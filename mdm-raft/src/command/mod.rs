@@ -15,7 +15,7 @@ pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as A
 pub use references::PROPERTIES_VERSION;
 
 /// The newest command version this binary applies.
-pub const COMMAND_VERSION: u32 = 8;
+pub const COMMAND_VERSION: u32 = 9;
 /// From which version on volumes may have several layers.
 pub const LAYERS_VERSION: u32 = 7;
 /// From which version on users can ask for snapshots, restores and shrinking.

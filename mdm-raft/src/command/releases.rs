@@ -2,7 +2,7 @@
 //! a member that is down.
 
 /// Oldest first. A release is added here when the workspace's version is raised past it.
-const EARLIER: [(&str, u32); 2] = [("0.1.0", 7), ("0.2.0", 8)];
+const EARLIER: [(&str, u32); 3] = [("0.1.0", 7), ("0.2.0", 8), ("0.3.0", 8)];
 
 /// The state records the highest command version that it has applied only above this one. Older members would not record it, and
 /// all members must have the same rows.
