@@ -23,6 +23,8 @@ const FIRST_WORD: Duration = Duration::from_millis(500);
 /// Between two members that cannot serve.
 const PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// Between two searches for host names that are not cached yet.
+const PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The map as it changes; none before the first one arrived.
 pub type Watcher = watch::Receiver<Option<Arc<ClusterMap>>>;
@@ -49,19 +51,19 @@ enum StreamError {
 }
 
 impl StreamError {
-    /// How the next stream begins.
-    fn next(&self) -> Begin {
+    /// Whether the map that is known cannot be continued.
+    fn needs_full_map(&self) -> bool {
         match self {
             // What came between is gone there; elsewhere it may not be, but a full map is never wrong.
-            Self::Status(status) if status::reason(status) == Some(Reason::Compacted) => Begin::Anew,
+            Self::Status(status) if status::reason(status) == Some(Reason::Compacted) => true,
             // What is missing cannot be told from what is known.
-            Self::Malformed(_) | Self::Disorder { .. } => Begin::Anew,
+            Self::Malformed(_) | Self::Disorder { .. } => true,
             Self::Status(_)
             | Self::Silent(_)
             | Self::Ended
             | Self::Behind { .. }
             | Self::OtherCluster
-            | Self::OlderGeneration { .. } => Begin::WhereItWas,
+            | Self::OlderGeneration { .. } => false,
         }
     }
 
@@ -80,7 +82,7 @@ impl StreamError {
 enum Begin {
     /// With the changes since the map that is known; with a full map if none is.
     WhereItWas,
-    /// With a full map.
+    /// With a full map. This holds until one has arrived, however many dead members are tried in between.
     Anew,
 }
 
@@ -104,12 +106,14 @@ pub fn watch_from(
             loop {
                 let (endpoint, connection) = client.any_member();
                 let stream = Stream { mdms: &client, who: (kind, id), sender: &sender };
-                let Err(error) = stream.follow(MapClient::new(connection), begin, &mut patience).await;
+                let Err(error) = stream.follow(MapClient::new(connection), &mut begin, &mut patience).await;
                 tracing::debug!(%endpoint, %error, "map stream ended; asking the next member");
                 if let StreamError::Status(status) = &error {
                     client.refused_by(&endpoint, status);
                 }
-                begin = error.next();
+                if error.needs_full_map() {
+                    begin = Begin::Anew;
+                }
                 tokio::time::sleep(error.pause()).await;
             }
         };
@@ -118,9 +122,24 @@ pub fn watch_from(
             () = sender.closed() => {}
             () = follow => {}
             () = client.keep_history() => {}
+            () = prefetch_names(&client, &sender) => {}
         }
     });
     receiver
+}
+
+/// Resolves the MDMs and servers ahead of need: a failover during a DNS outage leads to hosts that were never dialed.
+async fn prefetch_names(client: &MdmClient, map: &watch::Sender<Option<Arc<ClusterMap>>>) {
+    loop {
+        let mut endpoints = client.members();
+        if let Some(map) = map.borrow().as_ref() {
+            endpoints.extend(map.sds.values().filter_map(|sds| sds.data.clone()));
+        }
+        for endpoint in endpoints {
+            endpoint.prefetch().await;
+        }
+        tokio::time::sleep(PREFETCH_INTERVAL).await;
+    }
 }
 
 /// One stream from one member.
@@ -134,12 +153,12 @@ impl Stream<'_> {
     async fn follow(
         &self,
         client: MapClient<crate::mdm::Connection>,
-        begin: Begin,
+        begin: &mut Begin,
         patience: &mut Duration,
     ) -> Result<std::convert::Infallible, StreamError> {
         // A full map holds 131,072 volumes at the limit; tonic's default of 4 MiB would not.
         let mut client = client.max_decoding_message_size(1 << 30);
-        let (from_revision, cluster_generation) = match begin {
+        let (from_revision, cluster_generation) = match *begin {
             Begin::WhereItWas => self.sender.borrow().as_ref().map_or((0, 0), |map| (map.revision.0, map.generation.0)),
             Begin::Anew => (0, 0),
         };
@@ -154,7 +173,11 @@ impl Stream<'_> {
             let next = tokio::time::timeout(SILENCE, stream.message()).await;
             let next = next.map_err(|_| StreamError::Silent(SILENCE))?;
             let WatchReply { event, updates, reached } = next?.ok_or(StreamError::Ended)?;
+            let is_full = matches!(event, Some(Event::Full(_)));
             self.take(event).await?;
+            if is_full {
+                *begin = Begin::WhereItWas;
+            }
             self.apply(updates)?;
             if let Some((map, point)) = self.sender.borrow().as_ref().zip(reached) {
                 self.mdms.follow(map.generation, &point);
@@ -220,9 +243,12 @@ fn applied(known: &ClusterMap, updates: Vec<MapUpdate>) -> Result<ClusterMap, St
 
 #[cfg(test)]
 mod tests {
+    use futures::{StreamExt as _, stream};
     use pflex_proto::pb;
+    use tonic::{Request, Response};
 
     use super::*;
+    use crate::net::{self, Endpoint};
 
     fn update(revision: u64) -> MapUpdate {
         let volume = pb::Volume { id: 1, name: format!("v{revision}"), ..Default::default() };
@@ -245,7 +271,42 @@ mod tests {
     fn updates_out_of_order_or_told_twice_are_a_reason_to_list_again() {
         for bad in [vec![update(12), update(11)], vec![update(11), update(11)], vec![update(10)]] {
             let error = applied(&at_ten(), bad).unwrap_err();
-            assert!(matches!(error, StreamError::Disorder { .. }) && error.next() == Begin::Anew, "{error}");
+            assert!(matches!(error, StreamError::Disorder { .. }) && error.needs_full_map(), "{error}");
         }
+    }
+
+    /// An MDM that has restarted at revision 20 and holds no earlier updates.
+    struct Restarted;
+
+    #[tonic::async_trait]
+    impl pb::map_server::Map for Restarted {
+        type WatchStream = stream::BoxStream<'static, Result<WatchReply, Status>>;
+
+        async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+            if request.get_ref().from_revision != 0 {
+                return Err(status::compacted("list again".to_owned(), Revision(20)));
+            }
+            let full = pb::ClusterMap { cluster_id: vec![1; 16], revision: 20, ..Default::default() };
+            let reply = WatchReply { event: Some(Event::Full(full)), ..Default::default() };
+            Ok(Response::new(stream::iter([Ok(reply)]).chain(stream::pending()).boxed()))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_full_map_is_fetched_although_dead_members_are_tried_in_between() {
+        let (mut listeners, mut members) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            let listener = net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
+            members.push(Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port()));
+            listeners.push(listener);
+        }
+        // The other two keep their ports and never answer.
+        let server = tonic::transport::Server::builder().add_service(pb::map_server::MapServer::new(Restarted));
+        let serving = tokio::spawn(server.serve_with_incoming(net::incoming(listeners.remove(0))));
+        let client = MdmClient::new("test", members);
+        let mut map = watch_from(Some(at_ten()), client, ComponentKind::Sdc, 1, Shutdown::new());
+        let caught_up = map.wait_for(|map| map.as_ref().is_some_and(|map| map.revision == Revision(20)));
+        assert!(tokio::time::timeout(Duration::from_secs(60), caught_up).await.is_ok(), "the map stands still");
+        serving.abort();
     }
 }

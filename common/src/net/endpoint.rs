@@ -1,13 +1,21 @@
 //! Where a peer listens, and connecting to it.
 
-use std::{fmt, io, net::IpAddr, str::FromStr, time::Duration};
+mod resolver;
+
+use std::{
+    fmt, io,
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tonic::transport::{self, Channel};
 
-use super::{Expected, identity};
+use self::resolver::{Resolved, Resolver};
+use super::{Expected, identity, secured};
 
 /// A connect that takes longer has failed; loopback and LAN answer in a millisecond.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -120,6 +128,42 @@ impl Endpoint {
         host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
     }
 
+    /// Opens a TCP connection; the caller limits the time. If the host name does not resolve, its last known addresses are
+    /// used.
+    ///
+    /// # Errors
+    /// The socket's, or the resolver's for a name that never resolved in this process.
+    pub async fn connect(&self) -> io::Result<TcpStream> {
+        self.connect_with(&resolver::SYSTEM).await
+    }
+
+    async fn connect_with(&self, resolver: &Resolver) -> io::Result<TcpStream> {
+        if let Some(address) = self.literal() {
+            return TcpStream::connect(address).await;
+        }
+        let Resolved { mut addresses, is_stale } = resolver.resolve(&self.host).await?;
+        addresses.iter_mut().for_each(|address| address.set_port(self.port));
+        secured::connect(addresses.into_iter()).await.map_err(|error| {
+            // A refusal counts towards a proof of death (S8), but the process may have moved to another address.
+            if is_stale {
+                io::Error::other(format!("{error}, at the last known address of {}", self.host))
+            } else {
+                error
+            }
+        })
+    }
+
+    /// Resolves the host name now, so that a later [`connect`](Self::connect) does not depend on DNS. Cheap to repeat.
+    pub async fn prefetch(&self) {
+        if self.literal().is_none() {
+            resolver::SYSTEM.prefetch(&self.host).await;
+        }
+    }
+
+    fn literal(&self) -> Option<SocketAddr> {
+        self.to_string().parse().ok()
+    }
+
     /// A gRPC channel to any process of the cluster, that connects at first use and again after each loss.
     pub fn channel(&self) -> Channel {
         self.channel_to(Expected::ANYONE)
@@ -176,7 +220,7 @@ pub fn tune_data(stream: &TcpStream) -> io::Result<()> {
 /// [`ConnectError`], also when it takes longer than two seconds.
 pub async fn connect_data(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
     let connecting = async {
-        let stream = TcpStream::connect(endpoint.to_string()).await?;
+        let stream = endpoint.connect().await?;
         tune_data(&stream)?;
         Ok(stream)
     };
@@ -219,5 +263,21 @@ mod tests {
         let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
         drop(listener);
         assert!(connect_data(&endpoint).await.unwrap_err().refused());
+    }
+
+    #[tokio::test]
+    async fn a_last_known_address_connects_but_its_refusal_proves_no_death() {
+        let answer = std::sync::Mutex::new(Some(vec![SocketAddr::from(([127, 0, 0, 1], 0))]));
+        let resolver =
+            Resolver::new(move |_| answer.lock().unwrap().take().ok_or_else(|| io::Error::other("DNS is down")));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = Endpoint::new("node1", listener.local_addr().unwrap().port());
+        while !resolver.resolve("node1").await.unwrap().is_stale {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        endpoint.connect_with(&resolver).await.unwrap();
+        drop(listener);
+        let source = endpoint.connect_with(&resolver).await.unwrap_err();
+        assert!(!ConnectError { endpoint, source }.refused());
     }
 }

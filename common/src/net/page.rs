@@ -4,10 +4,7 @@
 
 use std::{io, sync::Arc};
 
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 
@@ -23,7 +20,7 @@ const MOST_HEADERS: usize = 32;
 /// # Errors
 /// When the process cannot be reached, or does not answer with HTTP.
 pub async fn fetch_page(endpoint: &Endpoint, path: &str) -> io::Result<(u16, Vec<u8>)> {
-    let stream = TcpStream::connect(endpoint.to_string()).await?;
+    let stream = endpoint.connect().await?;
     let mut stream = match identity::config_for(endpoint) {
         None => Either::Left(stream),
         Some(tls) => Either::Right(TlsConnector::from(Arc::new(tls)).connect(server_name(endpoint)?, stream).await?),

@@ -52,7 +52,7 @@ impl<W: Fn() -> Option<ClientConfig>> Service<Uri> for Connector<W> {
     fn call(&mut self, _: Uri) -> Self::Future {
         let (address, config) = (self.address.clone(), (self.way)());
         Box::pin(async move {
-            let stream = connect(tokio::net::lookup_host(address.to_string()).await?).await?;
+            let stream = address.connect().await?;
             stream.set_nodelay(true)?;
             let Some(mut config) = config else {
                 return Ok(TokioIo::new(Either::Left(Plain::new(stream, Carries::Requests))));
@@ -66,7 +66,7 @@ impl<W: Fn() -> Option<ClientConfig>> Service<Uri> for Connector<W> {
 
 /// A name may have several addresses, of which some answer nobody: each gets its turn soon after the one before, and the first that
 /// answers is taken.
-async fn connect(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+pub(super) async fn connect(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let (mut addresses, mut trying) = (addresses.fuse().peekable(), FuturesUnordered::new());
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     loop {

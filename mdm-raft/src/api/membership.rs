@@ -21,7 +21,7 @@ use pflex_proto::{
     pb::{self, AddNodeRequest, ChangeMembersReply, cluster_client::ClusterClient},
     status::{self, Reason},
 };
-use tokio::{net::TcpStream, sync::MutexGuard};
+use tokio::sync::MutexGuard;
 use tonic::{Request, Status};
 
 use super::{Api, cluster};
@@ -377,7 +377,8 @@ pub(super) async fn listening<'a>(
 }
 
 async fn listens(address: &str) -> bool {
-    matches!(tokio::time::timeout(PROBE, TcpStream::connect(address)).await, Ok(Ok(_)))
+    let Ok(endpoint) = address.parse::<Endpoint>() else { return false };
+    matches!(tokio::time::timeout(PROBE, endpoint.connect()).await, Ok(Ok(_)))
 }
 
 fn silent() -> Status {

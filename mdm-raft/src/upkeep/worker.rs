@@ -14,7 +14,7 @@ use std::{
 use pflex_common::{clock::wall_ms, net::Endpoint, shutdown::Shutdown};
 use pflex_proto::ids::{ClusterId, DeviceId, LogTime, SdsId};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use tokio::{net::TcpStream, time::MissedTickBehavior};
+use tokio::time::MissedTickBehavior;
 
 use super::{
     chapter::Chapter,
@@ -253,7 +253,8 @@ fn lock(probing: &Mutex<BTreeSet<SdsId>>) -> std::sync::MutexGuard<'_, BTreeSet<
 
 /// Whether the kernel there says that nobody listens. Anything else, a timeout above all, proves nothing (S8).
 async fn refuses(address: &str) -> bool {
-    let answer = tokio::time::timeout(PROBE, TcpStream::connect(address)).await;
+    let Ok(endpoint) = address.parse::<Endpoint>() else { return false };
+    let answer = tokio::time::timeout(PROBE, endpoint.connect()).await;
     matches!(answer, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 

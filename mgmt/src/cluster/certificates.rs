@@ -16,7 +16,7 @@ use rustls::{
     crypto::CryptoProvider,
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
-use tokio::{io::AsyncWriteExt as _, net::TcpStream, task::JoinHandle, time::Instant};
+use tokio::{io::AsyncWriteExt as _, task::JoinHandle, time::Instant};
 use tokio_rustls::TlsConnector;
 use x509_parser::parse_x509_certificate;
 
@@ -159,7 +159,7 @@ async fn greet(endpoint: &Endpoint, look: &Arc<Look>) -> io::Result<()> {
     if let Some(own) = identity::client_config() {
         config.client_auth_cert_resolver = Arc::clone(&own.client_auth_cert_resolver);
     }
-    let stream = TcpStream::connect(endpoint.to_string()).await?;
+    let stream = endpoint.connect().await?;
     let mut stream = TlsConnector::from(Arc::new(config)).connect(server_name(endpoint)?, stream).await?;
     stream.shutdown().await?;
     // Closed with something unread, the connection would be reset, perhaps before the other end has read the handshake.
