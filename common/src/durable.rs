@@ -28,6 +28,36 @@ impl DurableError {
     }
 }
 
+/// The size of a file system, and how much of it any user may still write.
+#[derive(Clone, Copy, Debug)]
+pub struct FileSystemSpace {
+    /// Without the blocks that are reserved for root.
+    pub free_bytes: u64,
+    /// 0 if the file system reports no size.
+    pub total_bytes: u64,
+}
+
+impl FileSystemSpace {
+    /// Measures the file system that holds `path`.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        let stats = rustix::fs::statvfs(path)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        Ok(Self { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
+    }
+}
+
+/// Makes `path` occupy `bytes` of its file system. Its length stays, so copies of the directory do not grow.
+///
+/// # Errors
+/// The system's, also where the file system cannot preallocate.
+pub fn preallocate(path: &Path, bytes: u64) -> io::Result<()> {
+    let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    Ok(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes)?)
+}
+
 /// Replaces `path` with `content`: after a crash it has either all of the old content or all of the new.
 ///
 /// The order: write and sync a temporary file beside it (content before name), rename it over (atomic in POSIX), sync the

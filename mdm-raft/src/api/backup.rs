@@ -47,6 +47,10 @@ impl Api {
     /// Builds a snapshot of this member's state.
     pub(super) async fn build_snapshot(&self) -> Result<SnapshotReply, Status> {
         self.leading()?;
+        if let Some(why) = self.group().disk_space().await.and_then(|space| space.snapshot_refusal()) {
+            let what = format!("mdm {} cannot build a snapshot: {why}", self.group().identity().node);
+            return Err(status::status(Reason::Precondition, what));
+        }
         let (last_index, bytes) = self.group().snapshot_now().await.ok_or_else(|| {
             status::status(Reason::UnknownOutcome, "the snapshot is not on disk yet; it may be later")
         })?;

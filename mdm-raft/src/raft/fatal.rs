@@ -3,7 +3,7 @@
 //! After a failed fsync the kernel may have dropped the dirty pages and report success next time; continuing would
 //! acknowledge what is not on disk. A restart reads what really is.
 
-use std::sync::Arc;
+use std::{error::Error, sync::Arc};
 
 /// Called once, with the reason, from the thread that met the failure. Tests inject their own.
 #[derive(Clone)]
@@ -17,6 +17,12 @@ impl FatalHook {
 
     pub(crate) fn call(&self, reason: &str) {
         (self.0)(reason);
+    }
+
+    /// Calls the hook with the error and all its causes: the last one is the system's, such as "No space left on device".
+    pub(crate) fn fail(&self, what: &str, error: &(dyn Error + 'static)) {
+        let causes = std::iter::successors(Some(error), |error| (*error).source());
+        self.call(&causes.fold(what.to_owned(), |text, cause| format!("{text}: {cause}")));
     }
 }
 
@@ -38,4 +44,21 @@ pub fn stop_process(reason: &str) {
     // The subscriber may not have flushed yet.
     eprintln!("pflex mdm: stopping: {reason}");
     std::process::abort();
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{io, sync::mpsc};
+
+    use super::*;
+    use crate::raft::StoreError;
+
+    #[test]
+    fn the_last_message_has_the_cause_that_the_system_gave() {
+        let (sender, messages) = mpsc::channel();
+        let hook = FatalHook::new(move |reason| sender.send(reason.to_owned()).unwrap());
+        let error = io::Error::from(StoreError::io("sync", "/store")(io::Error::other("No space left on device")));
+        hook.fail("cannot build a snapshot", &error);
+        assert_eq!(messages.recv().unwrap(), "cannot build a snapshot: cannot sync /store: No space left on device");
+    }
 }

@@ -20,6 +20,7 @@ pub mod log_store;
 pub mod network;
 mod restore;
 pub mod snapshot;
+mod space;
 pub mod state_store;
 mod steps;
 mod stopped;
@@ -35,6 +36,7 @@ pub use group::{
 };
 pub use identity::StoreIdentity;
 pub use network::links::Links;
+pub use space::{DiskSpace, SpaceLevel};
 pub use steps::StepTimes;
 pub use stopped::StoppedStore;
 pub(crate) use types::EncodedCommand;

@@ -15,10 +15,11 @@ mod propose;
 mod read;
 mod settle;
 mod shutdown;
+mod space;
 mod standing;
 
 use std::{
-    path::Path,
+    path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, AtomicUsize},
@@ -66,6 +67,7 @@ pub struct Group(Arc<Inner>);
 
 struct Inner {
     config: GroupConfig,
+    dir: PathBuf,
     identity: StoreIdentity,
     listening: std::net::SocketAddr,
     raft: Raft<TypeConfig, StateStore>,

@@ -16,9 +16,9 @@ use pflex_common::net::{ConnectionLimits, incoming_within};
 use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-use super::{Group, GroupConfig, Inner, batcher::Batcher, elections::Elections, leader, settle, shutdown};
+use super::{Group, GroupConfig, Inner, batcher::Batcher, elections::Elections, leader, settle, shutdown, space};
 use crate::raft::{
-    durable,
+    DiskSpace, SpaceLevel, durable,
     error::StoreError,
     identity::{self, Phase, StoreIdentity},
     log_store::LogStore,
@@ -105,6 +105,10 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let (log, state) = joined(runtime.handle().spawn_blocking({
         let (dir, fatal, links) = (dir.to_path_buf(), config.fatal.clone(), config.links.clone());
         move || -> Result<_, StoreError> {
+            // Opening writes, so a full file system needs the reserve first. A real fault shows in the next line.
+            if DiskSpace::measure(&dir).is_ok_and(|space| space.level() == SpaceLevel::Full) {
+                drop(DiskSpace::adjust_reserve(&dir));
+            }
             let log = LogStore::open(&dir, identity, fatal.clone())?;
             let state = StateStore::open(&dir, identity, fatal)?.with_links(links).with_steps(log.steps());
             Ok((log, state))
@@ -162,6 +166,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let batcher = Batcher::start(raft.clone(), &tasks);
     let group = Arc::new(Inner {
         config,
+        dir: dir.to_path_buf(),
         identity,
         listening,
         raft,
@@ -184,6 +189,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         stop: stop.clone(),
         runtime: Mutex::new(runtime.started()),
     });
+    tasks.spawn(space::keep_reserve(dir.to_path_buf(), stop.clone()));
     tasks.spawn(settle::run(Arc::downgrade(&group), group.raft.clone(), stop));
     Ok(Group(group))
 }

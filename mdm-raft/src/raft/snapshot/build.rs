@@ -34,7 +34,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let built = tokio::task::spawn_blocking(move || build(&store, &*copy)).await;
         let built = built.map_err(io::Error::other).and_then(|built| built.map_err(io::Error::from));
         // openraft stops on a failed snapshot; a full disk should be said plainly.
-        let handle = built.inspect_err(|error| self.fatal.call(&format!("cannot build a snapshot: {error}")))?;
+        let handle = built.inspect_err(|error| self.fatal.fail("cannot build a snapshot", error))?;
         Ok(Snapshot { meta: handle.meta(), snapshot: handle })
     }
 }

@@ -19,7 +19,7 @@ use pflex_proto::ids::Revision;
 use super::{Committed, Mark, StateDatabase, StateStore, directory};
 use crate::{
     raft::{
-        durable,
+        DiskSpace, durable,
         error::StoreError,
         snapshot::{self, SnapshotBuilder, SnapshotHandle},
         types::{Entry, LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig},
@@ -60,6 +60,15 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         Ok(())
     }
 
+    /// A snapshot that fails ends the process, so one that does not fit is put off. openraft asks again.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        if !force && DiskSpace::measure(&self.dir).is_ok_and(|space| !space.fits_snapshot()) {
+            tracing::debug!("the snapshot is put off: the file system has no room for it");
+            return None;
+        }
+        Some(self.get_snapshot_builder().await)
+    }
+
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let database = self.database.clone();
         let copy = move |to: &Path| database.checkpoint(to);
@@ -70,7 +79,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         let started = Instant::now();
         giving_the_thread_away(|| self.install(meta, &handle)).inspect_err(|error| {
             // The old state is whole, but openraft cut the log for the new one; only a restart sorts that out.
-            self.fatal.call(&format!("cannot install a snapshot: {error}"));
+            self.fatal.fail("cannot install a snapshot", error);
         })?;
         tracing::info!(last_log = ?meta.last_log_id, took = ?started.elapsed(), "installed a snapshot");
         Ok(())
@@ -126,7 +135,7 @@ impl StateStore {
         drop(clock);
 
         self.database.write(effects.rows, &self.mark).inspect_err(|error| {
-            self.fatal.call(&format!("cannot write the applied state: {error}"));
+            self.fatal.fail("cannot write the applied state", error);
         })?;
         effects.committed.into_iter().for_each(|committed| self.shared.publish(committed));
         if let Some(last) = &self.mark.last_applied {

@@ -1,0 +1,29 @@
+//! A running member's view of its disk space, and the task that keeps its reserve.
+
+use std::{path::PathBuf, time::Duration};
+
+use tokio_util::sync::CancellationToken;
+
+use super::Group;
+use crate::raft::DiskSpace;
+
+/// Between two adjustments of the reserve.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+impl Group {
+    /// The space on the file system of the store now; none if it cannot be measured.
+    pub async fn disk_space(&self) -> Option<DiskSpace> {
+        let dir = self.0.dir.clone();
+        tokio::task::spawn_blocking(move || DiskSpace::measure(&dir)).await.ok()?.ok()
+    }
+}
+
+/// Adjusts the reserve until `stop`.
+pub(super) async fn keep_reserve(dir: PathBuf, stop: CancellationToken) {
+    while stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+        let dir = dir.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || DiskSpace::adjust_reserve(&dir)).await {
+            tracing::warn!(%error, "cannot check the free space of the store");
+        }
+    }
+}
