@@ -104,13 +104,13 @@ if [ -n "$small_disk" ]; then
   small_disk_quick
 fi
 
-fault "sds3 hangs, and the MDMs are told to wait for it" PflexServerUnreached
-"$pflex" settings set liveness.silence_ms=60000 liveness.device_stall_ms=60000 >/dev/null
+fault "sds3 hangs, and the MDMs are told to wait for it" PflexServerUnreached PflexClusterStalled
+"$pflex" settings set liveness.silence_ms=60000 liveness.device_stall_ms=60000 health.stale_ms=15000 >/dev/null
 hangs=$(process_pid sds3)
 kill -STOP "$hangs"
 raises
 kill -CONT "$hangs"
-"$pflex" settings reset liveness.silence_ms liveness.device_stall_ms >/dev/null
+"$pflex" settings reset liveness.silence_ms liveness.device_stall_ms health.stale_ms >/dev/null
 mended
 
 if [ -n "$small_disk" ]; then

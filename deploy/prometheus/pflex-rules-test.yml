@@ -44,6 +44,7 @@ tests:
       - { series: 'up{job="pflex", instance="sds1"}', values: "0x60" }
       - { series: 'pflex_mdm_raft_leading{instance="mdm1"}', values: "0x60" }
       - { series: 'pflex_cluster_health', values: "2x60" }
+      - { series: 'pflex_cluster_stall_count', values: "1x60" }
       - { series: 'pflex_cluster_device_count{pflex_state="slow"}', values: "1x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="degraded"}', values: "43x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="unavailable"}', values: "1x60" }
@@ -63,6 +64,7 @@ tests:
         eval_time: 60m
         exp_samples:
           - { labels: '{alertname="PflexClusterCritical"}', value: 1 }
+          - { labels: '{alertname="PflexClusterStalled"}', value: 1 }
           - { labels: '{alertname="PflexCopiesDiffer"}', value: 1 }
           - { labels: '{alertname="PflexDataUnreadable"}', value: 1 }
           - { labels: '{alertname="PflexDeviceLost"}', value: 1 }

@@ -76,6 +76,14 @@ groups:
           summary: "Client {{ $labels.instance }} does not reach {{ $value }} storage servers that are in service"
           runbook: docs/runbooks/PflexServerUnreached.md
 
+      - alert: PflexClusterStalled
+        expr: max(pflex_cluster_stall_count) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "A map, a request or a job is stuck, or an MDM is short of disk space; `pflex status` names it"
+          runbook: docs/runbooks/PflexClusterStalled.md
+
       - alert: PflexWritesSlow
         expr: >
           histogram_quantile(0.99, sum by (le, instance)

@@ -61,6 +61,8 @@ pflex_common::instruments! {
     JOBS: UpDownCounter = "pflex.cluster.job.count", "{job}", ["pflex.state"];
     /// Placement groups that are left to these jobs.
     JOBS_LEFT: UpDownCounter = "pflex.cluster.job.left", "{group}", [];
+    /// Lagging maps and logs, requests that have waited long, jobs without progress, and MDMs that are short of disk space.
+    STALLS: UpDownCounter = "pflex.cluster.stall.count", "{finding}", [];
 
     /// Placement groups by state: `active`, `degraded` (fewer copies than wanted), `unavailable`, or `unassigned` (without
     /// devices yet).
@@ -99,6 +101,7 @@ pub(crate) fn publish(api: Api) -> Observer {
         raft(readings, api.group(), leads);
         if leads {
             cluster(readings, &api.known_status());
+            readings.put(&STALLS, [], whole(api.reports().stalls().len()));
             let used = api.reports().used_bytes();
             api.look(|state| rows(readings, state, &used));
         }

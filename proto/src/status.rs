@@ -31,6 +31,8 @@ pub const CLUSTER_GENERATION: &str = "pflex-cluster-generation";
 pub const FOLLOWED: &str = "pflex-followed";
 /// The metadata key by which a client that says so names itself, for those who look why it was refused.
 pub const CALLER: &str = "pflex-caller";
+/// The id of the SDS that opens a heartbeat stream.
+pub const SDS_ID: &str = "pflex-sds-id";
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal / $code:ident,)*) => {

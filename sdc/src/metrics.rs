@@ -4,7 +4,6 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use pflex_common::telemetry::metrics::{Readings, VOLUME};
 use pflex_proto::ids::VolumeId;
@@ -25,7 +24,7 @@ pflex_common::instruments! {
     IO_FAILED: Counter = "pflex.sdc.io.failed", "{request}", [VOLUME];
     /// Attempts beyond the first: a server was busy, moved its groups, or did not answer.
     IO_RETRIED: Counter = "pflex.sdc.io.retried", "{attempt}", [VOLUME];
-    /// The longest time that a request took, since the client started.
+    /// The longest time that a request took or has waited so far, since the client started.
     IO_LONGEST_STALL: Gauge = "pflex.sdc.io.stall.longest", "s", [VOLUME];
     /// Writes that are under way.
     WRITES_ACTIVE: UpDownCounter = "pflex.sdc.write.active", "{request}", [VOLUME];
@@ -51,8 +50,7 @@ pub(crate) fn volume(readings: &mut Readings<'_>, volume: VolumeId, statistics: 
     readings.put(&IO_TRANSFERRED, [id, &"write"], written_bytes);
     readings.put(&IO_FAILED, [id], statistics.errors.load(Relaxed));
     readings.put(&IO_RETRIED, [id], statistics.retries.load(Relaxed));
-    let longest = Duration::from_micros(statistics.longest_stall_us.load(Relaxed));
-    readings.put(&IO_LONGEST_STALL, [id], longest.as_secs_f64());
+    readings.put(&IO_LONGEST_STALL, [id], statistics.longest_stall().as_secs_f64());
     readings.put(&WRITES_ACTIVE, [id], whole(writes_in_flight));
 }
 
@@ -79,6 +77,8 @@ fn whole(value: usize) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use pflex_common::telemetry::metrics::{REGISTRY, observe};
 
     use super::*;

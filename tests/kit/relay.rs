@@ -18,30 +18,40 @@ use std::{
 /// How long what may be the beginning of an address waits for its rest.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// The most bytes that pass at once while large packets are dropped.
+const SMALL_PACKET: usize = 1_400;
+
+/// What is wrong with the link.
+#[derive(Default)]
+struct Faults {
+    is_silent: AtomicBool,
+    drops_large: AtomicBool,
+}
+
 /// Addresses in what comes back, and what becomes of them.
 type Renamed = Arc<Vec<(String, String)>>;
 
 pub(crate) struct Relay {
     address: SocketAddr,
-    is_silent: Arc<AtomicBool>,
+    faults: Arc<Faults>,
 }
 
 impl Relay {
     /// From a port of its own to `target`.
     pub(crate) fn to(target: SocketAddr, renamed: Vec<(SocketAddr, SocketAddr)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let relay = Self { address: listener.local_addr().expect("it listens"), is_silent: Arc::default() };
+        let relay = Self { address: listener.local_addr().expect("it listens"), faults: Arc::default() };
         // Who is asked by way of the relay is also known by its address.
         let renamed = renamed.into_iter().chain([(target, relay.address)]);
         let renamed: Renamed = Arc::new(renamed.map(|(from, to)| (from.to_string(), to.to_string())).collect());
         assert!(renamed.iter().all(|(from, to)| from.len() == to.len()), "lengths are on the wire: {renamed:?}");
-        let is_silent = Arc::clone(&relay.is_silent);
+        let faults = Arc::clone(&relay.faults);
         // Ends with the test's process.
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let Ok(server) = TcpStream::connect(target) else { continue };
                 let (Ok(from), Ok(to)) = (client.try_clone(), server.try_clone()) else { continue };
-                let (there, back) = (Arc::clone(&is_silent), Arc::clone(&is_silent));
+                let (there, back) = (Arc::clone(&faults), Arc::clone(&faults));
                 let renamed = Arc::clone(&renamed);
                 thread::spawn(move || pump(from, to, &there, &Renamed::default()));
                 thread::spawn(move || pump(server, client, &back, &renamed));
@@ -56,12 +66,17 @@ impl Relay {
 
     /// From now on nothing passes, or what has waited does.
     pub(crate) fn fall_silent(&self, silent: bool) {
-        self.is_silent.store(silent, Ordering::Relaxed);
+        self.faults.is_silent.store(silent, Ordering::Relaxed);
+    }
+
+    /// An MTU black hole: a connection stalls at its first large write, and new connections work until theirs.
+    pub(crate) fn drop_large_packets(&self, drops: bool) {
+        self.faults.drops_large.store(drops, Ordering::Relaxed);
     }
 }
 
 /// Carries bytes one way until either side ends.
-fn pump(mut from: TcpStream, mut to: TcpStream, is_silent: &AtomicBool, renamed: &Renamed) {
+fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &Renamed) {
     drop(from.set_read_timeout(Some(PAUSE)));
     drop(to.set_nodelay(true));
     let (mut buffer, mut held) = (vec![0; 1 << 16], Vec::new());
@@ -75,7 +90,8 @@ fn pump(mut from: TcpStream, mut to: TcpStream, is_silent: &AtomicBool, renamed:
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => true,
             Err(_ended) => break,
         };
-        while is_silent.load(Ordering::Relaxed) {
+        let is_dropped = || held.len() > SMALL_PACKET && faults.drops_large.load(Ordering::Relaxed);
+        while faults.is_silent.load(Ordering::Relaxed) || is_dropped() {
             thread::sleep(PAUSE);
         }
         for (from, to) in renamed.iter() {

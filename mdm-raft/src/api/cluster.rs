@@ -86,6 +86,7 @@ impl Cluster for Api {
             answer.reasons.push(critical("mdm".to_owned(), "there is no leader: nothing can be decided".to_owned()));
         }
         answer.reasons.extend(self.missing_history().map(|why| critical("cluster".to_owned(), why)));
+        self.add_stalls(&mut answer.reasons);
         answer.health = verdict(&answer.reasons).to_owned();
         Ok(Response::new(answer))
     }
@@ -199,6 +200,7 @@ impl Api {
             answer.reasons.push(warning("mdm".to_owned(), between(old, new)));
         }
         answer.reasons.extend(self.missing_history().map(|why| critical("cluster".to_owned(), why)));
+        self.add_stalls(&mut answer.reasons);
         answer.health = verdict(&answer.reasons).to_owned();
         answer
     }

@@ -66,7 +66,7 @@ impl Insight for Api {
             return Err(status::status(Reason::Invalid, format!("an object is named in at most {MAX_WORDS} bytes")));
         }
         let now = self.log_time();
-        let (_, explanations) = self
+        let (_, mut explanations) = self
             .read(request.stale, |state| {
                 let explain = |explanation: crate::state::Explanation| pb::Explanation {
                     object: explanation.object,
@@ -85,6 +85,7 @@ impl Insight for Api {
                 ),
             ));
         }
+        explanations.iter_mut().for_each(|explanation| self.explain_stalls(explanation));
         Ok(Response::new(WhyReply { explanations }))
     }
 

@@ -7,7 +7,7 @@ use pflex_proto::{
     ids::{ByteCount, DeviceId, Incarnation, KeyId, LogTime, ProcessId, Revision, SdsId, VolumeId},
     pb::{
         Beat, BeatReply, ComponentKind, HealthReport, HealthReportReply, LeaveReply, LeaveRequest, ScrubOrder,
-        UnreachedSds, liveness_server::Liveness as LivenessService,
+        UnreachedSds, WaitingIo, liveness_server::Liveness as LivenessService,
     },
     status::{self, Reason},
 };
@@ -19,7 +19,7 @@ use tracing::warn;
 use super::{Api, access::Caller};
 use crate::{
     command::{Body, proto},
-    liveness::{Heard, HeardDevice, HeardScrub, MAX_METRICS, StreamId},
+    liveness::{Condition, Heard, HeardDevice, HeardScrub, MAX_METRICS, StreamId},
     state::{
         Room,
         limits::{MAX_DEVICES_PER_SDS, MAX_UNREACHED, MAX_WAITING_VOLUMES},
@@ -35,6 +35,10 @@ const MAX_NO_ROOM_PER_DEVICE: usize = 64;
 const LEAST_REPORT_MS: u64 = 1_000;
 /// Bytes of a metric's name that are kept.
 const MAX_METRIC_NAME: usize = 128;
+/// Characters of a reported cause that are kept.
+const LONGEST_WHY: usize = 256;
+/// Bytes of a heartbeat's padding that are echoed.
+const MAX_PADDING: usize = 16 << 10;
 
 #[tonic::async_trait]
 impl LivenessService for Api {
@@ -42,6 +46,10 @@ impl LivenessService for Api {
 
     async fn beats(&self, request: Request<Streaming<Beat>>) -> Result<Response<Self::BeatsStream>, Status> {
         let term = self.leading()?;
+        if let Some(sds) = request.metadata().get(status::SDS_ID).and_then(|id| id.to_str().ok()?.parse().ok()) {
+            self.speaks_for_itself(Part::Sds, sds)?;
+            self.liveness().stream_opened(SdsId(sds));
+        }
         let (sender, receiver) = mpsc::channel(IN_FLIGHT);
         let (api, beats, caller) = (self.clone(), request.into_inner(), Caller::of_request());
         tokio::spawn(async move {
@@ -89,6 +97,12 @@ impl LivenessService for Api {
             metrics.filter(|m| m.name.len() <= MAX_METRIC_NAME).map(|metric| (metric.name, metric.value)).collect();
         let next = Some(Duration::from_millis(report.next_ms)).filter(|next| !next.is_zero());
         self.reports().note(component, metrics, next);
+        let condition = match component.kind {
+            Kind::Sdc => Condition { map_revision: report.map_revision, waiting: waiting(report.waiting), disk: None },
+            Kind::Mdm => Condition { disk: report.disk, ..Condition::default() },
+            Kind::Sds | Kind::Mgmt => Condition::default(),
+        };
+        self.reports().note_condition(component, condition);
         if component.kind == Kind::Sdc {
             self.reports().note_reach(component, unreached(report.unreached, self.log_time()));
         }
@@ -123,7 +137,6 @@ const STOPPED: &str = "it was stopped";
 
 /// What a report says, bounded and in log time.
 fn unreached(report: Vec<UnreachedSds>, now: LogTime) -> Vec<Unreached> {
-    const LONGEST_WHY: usize = 256;
     let one = |unreached: UnreachedSds| Unreached {
         sds: SdsId(unreached.sds_id),
         since: LogTime(now.get().saturating_sub(unreached.for_ms)),
@@ -131,6 +144,13 @@ fn unreached(report: Vec<UnreachedSds>, now: LogTime) -> Vec<Unreached> {
         volumes: unreached.volume_ids.into_iter().take(MAX_WAITING_VOLUMES).map(VolumeId).collect(),
     };
     report.into_iter().take(MAX_UNREACHED).map(one).collect()
+}
+
+/// A client's waiting IO, bounded.
+fn waiting(report: Vec<WaitingIo>) -> Vec<WaitingIo> {
+    let one =
+        |io: WaitingIo| WaitingIo { why: io.why.chars().filter(|c| !c.is_control()).take(LONGEST_WHY).collect(), ..io };
+    report.into_iter().take(MAX_WAITING_VOLUMES).map(one).collect()
 }
 
 /// Takes beats and answers them until the SDS, the leadership or the server ends.
@@ -154,6 +174,7 @@ async fn follow(
         };
         api.speaks_for_itself(Part::Sds, beat.sds_id)?;
         let (counted, beat_sent_ms) = (LogTime(beat.log_time_ms), beat.sent_ms);
+        let padding = vec![0; beat.padding.len().min(MAX_PADDING)];
         let heard = parse(beat)?;
         let revision = api.feed().newest();
         let (registered, key_ids, void, scrubs) = api.look(|state| {
@@ -183,7 +204,7 @@ async fn follow(
         }
         let (log_time_ms, revision) = (api.stamp(term)?.get(), revision.get());
         let newest_key_id = key_ids.last().copied().unwrap_or(0);
-        let reply = BeatReply { log_time_ms, term, revision, newest_key_id, key_ids, scrubs, beat_sent_ms };
+        let reply = BeatReply { log_time_ms, term, revision, newest_key_id, key_ids, scrubs, beat_sent_ms, padding };
         // A full queue means an SDS that does not read; it beats on, and the next answer is as good.
         if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(Ok(reply)) {
             return Ok(());

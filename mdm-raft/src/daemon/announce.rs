@@ -12,13 +12,13 @@ use pflex_common::{
 use pflex_proto::{
     ids::{ClusterId, ProcessId},
     pb::{
-        Addresses, ComponentKind, HealthReport, RegisterRequest, discovery_client::DiscoveryClient,
+        Addresses, ComponentKind, DiskShortage, HealthReport, RegisterRequest, discovery_client::DiscoveryClient,
         liveness_client::LivenessClient,
     },
 };
 use uuid::Uuid;
 
-use crate::raft::{RaftGroup, Standing};
+use crate::raft::{RaftGroup, SpaceLevel, Standing};
 
 /// Between two health reports.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
@@ -71,19 +71,57 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         }
         loop {
             member(&group, &client).await;
+            let disk = shortage(&group).await;
             let sent = client.read(patience, |connection| {
-                let report = HealthReport { metrics: host::process_metrics(), wall_ms: wall_ms(), ..report.clone() };
+                let report =
+                    HealthReport { metrics: host::process_metrics(), wall_ms: wall_ms(), disk, ..report.clone() };
                 async move { LivenessClient::new(connection).report(report).await }
             });
             if let Err(error) = sent.await {
                 tracing::debug!(%error, "health report not delivered");
             }
-            tokio::time::sleep(REPORT_EVERY).await;
+            // A shortage is reported each second: at once when it begins or ends, and soon to a new leader.
+            for _ in 0..REPORT_EVERY.as_secs() {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                if disk.is_some() || shortage(&group).await.is_some() {
+                    break;
+                }
+            }
         }
     };
     tokio::select! {
         () = shutdown.cancelled() => {}
         () = work => {}
+        () = prefetch_names(&group) => {}
+    }
+}
+
+async fn shortage(group: &RaftGroup) -> Option<DiskShortage> {
+    let space = group.disk_space().await?;
+    let full = match space.level() {
+        SpaceLevel::Enough => return None,
+        SpaceLevel::Low => false,
+        SpaceLevel::Full => true,
+    };
+    Some(DiskShortage { free_bytes: space.free_bytes, total_bytes: space.total_bytes, full })
+}
+
+/// Resolves the other members ahead of need. Followers do not connect to one another until an election, when DNS may be down.
+async fn prefetch_names(group: &RaftGroup) {
+    let mut changes = group.members();
+    loop {
+        changes.get_and_update();
+        let members = group.status().members;
+        let addresses: Vec<String> =
+            members.into_values().flat_map(|node| [node.raft_address, node.api_address]).collect();
+        for address in addresses {
+            if let Ok(endpoint) = address.parse::<Endpoint>() {
+                endpoint.prefetch().await;
+            }
+        }
+        if let Ok(Err(_closed)) = tokio::time::timeout(RETRY, changes.changed()).await {
+            tokio::time::sleep(RETRY).await;
+        }
     }
 }
 

@@ -53,6 +53,15 @@ impl Liveness {
         self.0.beats.send_modify(|count| *count += 1);
     }
 
+    pub(crate) fn stream_opened(&self, sds: SdsId) {
+        self.tracker().stream_opened(Instant::now(), sds);
+    }
+
+    /// See [`Tracker::streams_without_beats`].
+    pub(crate) fn streams_without_beats(&self) -> Vec<SdsId> {
+        self.tracker().streams_without_beats(Instant::now())
+    }
+
     pub(crate) fn stream_ended(&self, sds: SdsId, stream: StreamId) {
         self.tracker().stream_ended(Instant::now(), sds, stream);
     }

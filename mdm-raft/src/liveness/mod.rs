@@ -2,7 +2,7 @@
 //!
 //! Reading order: `tracker` (pure: what was heard, and what follows), `device` (the same of one device), `brake` (which
 //! verdicts wait, S23), `handle` (the tracker behind its lock), `slow` (which disks are slower than others), `reports` (the
-//! 10 s health heartbeat, apart from this), `clocks` (whose wall clock is off).
+//! 10 s health heartbeat, apart from this), `clocks` (whose wall clock is off), `progress` and `stall` (what is stuck).
 //!
 //! Nothing is done about it here: `upkeep` turns what follows into commands.
 
@@ -10,8 +10,10 @@ pub(crate) mod brake;
 mod clocks;
 mod device;
 mod handle;
+pub(crate) mod progress;
 pub(crate) mod reports;
 pub(crate) mod slow;
+mod stall;
 pub(crate) mod tracker;
 
 pub use handle::Liveness;
@@ -20,4 +22,5 @@ pub use reports::Reports;
 pub(crate) use device::{HeardDevice, HeardScrub, Refused, Resync};
 pub(crate) use handle::StreamId;
 pub(crate) use reports::MAX_METRICS;
+pub(crate) use stall::{Condition, Stall};
 pub(crate) use tracker::{Heard, Lives};

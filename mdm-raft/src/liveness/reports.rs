@@ -11,7 +11,7 @@ use std::{
 
 use pflex_proto::ids::{ProcessId, SdcId, SdsId};
 
-use super::clocks::ClockSamples;
+use super::{Condition, Stall, clocks::ClockSamples};
 use crate::state::model::{Component, Kind, Status, Unreached};
 
 /// Metrics kept of one report; components send a dozen.
@@ -60,9 +60,12 @@ impl Patience {
     }
 }
 
-/// The last reports. Clones share them.
+/// The last reports, and what the leader found stuck. Clones share them.
 #[derive(Clone, Default)]
-pub struct Reports(Arc<Mutex<Board>>);
+pub struct Reports {
+    board: Arc<Mutex<Board>>,
+    stalls: Arc<Mutex<Vec<Stall>>>,
+}
 
 #[derive(Default)]
 struct Board(BTreeMap<Component, Report>);
@@ -78,6 +81,7 @@ struct Report {
     clock: ClockSamples,
     /// The servers that a client does not reach; none before its first report.
     unreached: Option<Vec<Unreached>>,
+    condition: Condition,
     /// Since the last sample.
     reports: u32,
     longest_gap: Duration,
@@ -95,6 +99,7 @@ impl Report {
             metrics,
             clock,
             unreached: None,
+            condition: Condition::default(),
             reports: 0,
             longest_gap,
         }
@@ -123,7 +128,7 @@ impl Board {
             let report = self.0.entry(component).or_insert_with(|| Report::new(now));
             // A new process: its registration was a sign of life, and its first report is on its way.
             if report.process.is_some_and(|before| before != process) {
-                (report.at, report.heard) = (now, true);
+                (report.at, report.heard, report.condition) = (now, true, Condition::default());
             }
             report.process = Some(process);
             let status = patience.status_after(report.silence(now), report.next);
@@ -162,6 +167,29 @@ impl Reports {
         if let Some(report) = self.board().0.get_mut(&client) {
             report.unreached = Some(unreached);
         }
+    }
+
+    /// Keeps what a component's last report says of its progress.
+    pub(crate) fn note_condition(&self, component: Component, condition: Condition) {
+        if let Some(report) = self.board().0.get_mut(&component) {
+            report.condition = condition;
+        }
+    }
+
+    /// The conditions of the components that reported less than `max_age` ago.
+    pub(crate) fn conditions(&self, max_age: Duration) -> BTreeMap<Component, Condition> {
+        let (board, now) = (self.board(), Instant::now());
+        let recent = board.0.iter().filter(|(_, report)| report.silence(now) < max_age);
+        recent.map(|(component, report)| (*component, report.condition.clone())).collect()
+    }
+
+    /// The leader's latest findings; none on other members.
+    pub(crate) fn stalls(&self) -> Vec<Stall> {
+        self.stalls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_stalls(&self, stalls: Vec<Stall>) {
+        *self.stalls.lock().unwrap_or_else(PoisonError::into_inner) = stalls;
     }
 
     /// What each client said last that reported in this leadership.
@@ -233,7 +261,7 @@ impl Reports {
     }
 
     fn board(&self) -> MutexGuard<'_, Board> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.board.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

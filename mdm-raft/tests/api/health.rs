@@ -6,14 +6,17 @@ use pflex_common::{clock::wall_ms, mdm::MdmError};
 use pflex_proto::{
     pb::{
         ChangeSettingsRequest, ClusterStatusRequest, Component, ComponentKind, HealthReport, HostInfo, Metric,
-        RegisterRequest, RegistrationsRequest, SamplesRequest, SettingChange, TopologyRequest,
+        RegisterRequest, RegistrationsRequest, SamplesRequest, SettingChange, TopologyRequest, WhyRequest,
         cluster_client::ClusterClient, discovery_client::DiscoveryClient, insight_client::InsightClient,
         liveness_client::LivenessClient, vitals_client::VitalsClient,
     },
     status::Reason,
 };
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::{
+    cluster::{Cluster, PATIENCE},
+    sds::FakeSds,
+};
 
 const STALE_MS: u64 = 10_000;
 
@@ -151,5 +154,49 @@ async fn a_component_whose_clock_is_off_is_told_of_until_it_is_right() {
     reported_until(0, "").await;
     reported_until(-3_600_000, "s behind the leader's").await;
     assert_eq!(sdc(&cluster).await.status, "ACTIVE", "it is well all the same");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
+    let cluster = Cluster::start(1).await;
+    let changed = cluster.client.write(PATIENCE, |connection, request| async move {
+        let changes = vec![SettingChange { key: "health.stale_ms".to_owned(), value: STALE_MS, to_default: false }];
+        InsightClient::new(connection).change_settings(ChangeSettingsRequest { request: Some(request), changes }).await
+    });
+    changed.await.unwrap();
+    cluster.create_sdc("c").await;
+    register(&cluster).await;
+    let (stuck, _current) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    stuck.says.send_modify(|says| says.stuck = true);
+    cluster.create_pool("p", 8).await;
+    let report_until = async |map_revision: u64, expected: &[&str]| {
+        let waited = async {
+            loop {
+                let sent = cluster.client.read(PATIENCE, |connection| async move {
+                    let (kind, map_revision) = (ComponentKind::Sdc.into(), Some(map_revision));
+                    let report =
+                        HealthReport { kind, id: 1, process_id: vec![1; 16], map_revision, ..Default::default() };
+                    LivenessClient::new(connection).report(report).await
+                });
+                sent.await.unwrap();
+                let status = cluster.status().await;
+                let lags = status.reasons.iter().filter(|reason| reason.why.contains("its cluster map has lagged"));
+                if lags.map(|reason| reason.object.as_str()).eq(expected.iter().copied()) {
+                    return status.health;
+                }
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(90), waited).await.unwrap_or_else(|_| panic!("{expected:?}"))
+    };
+    assert_eq!(report_until(1, &["sds s1", "sdc c"]).await, "degraded");
+    let why = cluster.client.read(PATIENCE, |connection| async move {
+        InsightClient::new(connection).why(WhyRequest { stale: false, object: "sds s1".to_owned() }).await
+    });
+    let why = why.await.unwrap().explanations.remove(0);
+    assert!(why.state == "degraded" && why.causes[0].what.starts_with("its cluster map has lagged"), "{why:?}");
+    stuck.says.send_modify(|says| says.stuck = false);
+    report_until(u64::MAX, &[]).await;
     cluster.stop().await;
 }

@@ -135,7 +135,7 @@ impl Management {
             retries: statistics.retries.load(Ordering::Relaxed),
             errors: statistics.errors.load(Ordering::Relaxed),
             in_flight: volume.writes_in_flight() as u32,
-            longest_stall_us: statistics.longest_stall_us.load(Ordering::Relaxed),
+            longest_stall_us: statistics.longest_stall().as_micros() as u64,
             reads_per_second,
             writes_per_second,
             read_bytes_per_second,

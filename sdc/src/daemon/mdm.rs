@@ -41,6 +41,8 @@ const TOKEN_PATIENCE: Patience = Patience::within(Duration::from_secs(5));
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// After one that was not delivered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Volumes with waiting IO in one report. The report stays small, so that it passes a link that drops large packets.
+const MAX_WAITING: usize = 4;
 
 /// The addresses this process listens on, with the ports it really got.
 #[derive(Clone, Debug)]
@@ -289,6 +291,7 @@ pub(super) struct Reporting {
     pub(super) name: String,
     pub(super) volumes: Arc<MappedVolumes>,
     pub(super) missing: watch::Receiver<Missing>,
+    pub(super) map: map::Watcher,
 }
 
 impl Reporting {
@@ -315,6 +318,9 @@ impl Reporting {
                 next_ms: promised_ms,
                 follows_layers: true,
                 unreached: Vec::new(),
+                map_revision: self.map.borrow().as_ref().map(|map| map.revision.0),
+                waiting: waiting(&self.volumes),
+                disk: None,
             };
             let call = |connection| {
                 // When it is sent: it may wait for a leader before.
@@ -343,6 +349,19 @@ fn note(outcome: Result<pb::HealthReportReply, MdmError>) -> Duration {
             RETRY_INTERVAL
         }
     }
+}
+
+/// The volumes whose IO has waited longest.
+fn waiting(volumes: &MappedVolumes) -> Vec<pb::WaitingIo> {
+    let volumes = volumes.engine().volumes();
+    let waiting = volumes.iter().filter_map(|volume| {
+        let (waited, why) = volume.statistics().long_wait()?;
+        Some(pb::WaitingIo { volume_id: volume.id().0, for_ms: waited.as_millis() as u64, why })
+    });
+    let mut waiting: Vec<_> = waiting.collect();
+    waiting.sort_by_key(|io| std::cmp::Reverse(io.for_ms));
+    waiting.truncate(MAX_WAITING);
+    waiting
 }
 
 fn metrics(volumes: &MappedVolumes) -> Vec<Metric> {

@@ -294,6 +294,7 @@ impl Follower {
             name: config.name.clone(),
             volumes: Arc::clone(&volumes),
             missing: unreached.clone(),
+            map: watcher.clone(),
         };
         let registrations = mdm::Registrations {
             client,

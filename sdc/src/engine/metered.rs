@@ -119,10 +119,12 @@ impl MeteredBackend {
     ) -> Result<T, IoError> {
         let began = Instant::now();
         let span = trace::is_on().then(|| Started::server_since(None, began));
+        let statistics = self.volume.volume().statistics();
+        let _in_flight = statistics.requests.enter(began);
         let outcome = Context::scope_of(span.as_ref().map(Started::context), request()).await;
         let took = began.elapsed();
         all.record(took);
-        self.volume.volume().statistics().longest_stall_us.fetch_max(took.as_micros() as u64, Ordering::Relaxed);
+        statistics.longest_stall_us.fetch_max(took.as_micros() as u64, Ordering::Relaxed);
         if let Some(span) = span {
             let failure = outcome.as_ref().err().map(ToString::to_string);
             span.end_after(took, failure, || {

@@ -12,6 +12,7 @@
 //!   an abandoned one keeps its place until it is fenced by a newer session or a newer epoch (S9, `volume::write`);
 //! - wrong data: every read is checked against the checksums that were computed here when it was written (`volume`).
 
+pub mod in_flight;
 pub mod ledger;
 pub mod limits;
 pub mod link;
@@ -212,7 +213,7 @@ impl Engine {
         &self.waits
     }
 
-    /// Whether a device answers a new connection, whatever it says.
+    /// Whether a device answers a new connection, whatever it says, and large packets pass.
     ///
     /// # Errors
     /// Why it does not.

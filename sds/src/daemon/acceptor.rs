@@ -87,6 +87,12 @@ async fn greet(server: &Server, stream: TcpStream, _permit: OwnedSemaphorePermit
         let why = format!("a certificate of {member} is shown by somebody who says to be {:?}", hello.peer);
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why).into());
     }
+    if !frame.payload.is_empty() {
+        // A client probes whether large packets pass, in both directions.
+        let mut queue = FrameQueue::default();
+        queue.push(FrameKind::Hello, request_id, &hello, frame.payload);
+        tokio::time::timeout(GREETING_TIMEOUT, queue.send_all(&mut stream)).await??;
+    }
     let Some(device) = server.devices().iter().find(|device| device.own.device == hello.device).cloned() else {
         let why = format!("{} has no device {}", server.name, hello.device);
         let mut queue = FrameQueue::default();

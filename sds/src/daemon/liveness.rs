@@ -3,6 +3,9 @@
 //! A link may work one way only. The leader then hears a server that does not hear it, and would wait longer for it than for one
 //! that is silent, so a beat also says that answers are missing.
 //!
+//! A link may also drop only large packets. One heartbeat a second is padded beyond the usual MTU, and the leader echoes the
+//! padding, so a server behind such a link is lost like one behind a dead link.
+//!
 //! A beat also says how far this server has counted log time. MDMs that were all down carry on from their last entry; the
 //! data threads never turn back, so without it every token that is issued later would be expired here.
 
@@ -46,6 +49,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_DUE: Duration = Duration::from_millis(140);
 /// A leader that does not answer a beat for this long is not one any more.
 const SILENCE: Duration = STAMP_DELAY;
+/// Above an MTU of 1,500 bytes, as Ceph's `osd_heartbeat_min_size` is.
+const PADDING_BYTES: usize = 2_000;
 /// How often the confirmed revision is looked at: an unmap waits for it.
 const CONFIRM_POLL: Duration = Duration::from_millis(20);
 /// Between two members that do not lead: longer each time, and never the same for two of the hundreds of servers that
@@ -120,12 +125,14 @@ async fn follow(
     let mut client = LivenessClient::new(connection.clone());
     let (beats, queue) = mpsc::channel(4);
     let answered = Arc::new(Answered(AtomicU64::new(now_ms())));
-    let sender = tokio::spawn(beat(Arc::clone(server), beats, Arc::clone(&answered)));
-    let _stops_with_us = StopOnDrop(sender);
     let silent = |_| Status::deadline_exceeded("the leader is silent");
     let mut last = MonotonicTime::now();
-    let opened = tokio::time::timeout(SILENCE, client.beats(ReceiverStream::new(queue))).await.map_err(silent)?;
+    // The request travels alone and names this server, so the leader learns of it even if no heartbeat gets through.
+    let mut request = tonic::Request::new(ReceiverStream::new(queue));
+    request.metadata_mut().insert(status::SDS_ID, server.id.0.into());
+    let opened = tokio::time::timeout(SILENCE, client.beats(request)).await.map_err(silent)?;
     let mut replies = opened?.into_inner();
+    let _stops_with_us = StopOnDrop(tokio::spawn(beat(Arc::clone(server), beats, Arc::clone(&answered))));
     server.leader.send_replace(Some(connection));
     while let Some(reply) = tokio::time::timeout(SILENCE, replies.message()).await.map_err(silent)?? {
         let BeatReply { log_time_ms, term, newest_key_id, key_ids, scrubs, beat_sent_ms, .. } = reply;
@@ -192,10 +199,16 @@ impl Answered {
 /// A beat each second, and at once when a revocation is newly confirmed or a device fails: its groups wait for that. Also once
 /// when the answer to a beat is overdue.
 async fn beat(server: Arc<Server>, beats: mpsc::Sender<Beat>, answered: Arc<Answered>) {
-    let (mut before, mut complained) = (0, false);
+    let (mut before, mut complained, mut next_padded_ms) = (0, false, 0);
     loop {
         let (confirmed, sick) = (server.confirmed(), server.sick());
         let sent_ms = now_ms();
+        // Extra heartbeats confirm map changes, up to fifty a second, and stay small.
+        let mut padding = Vec::new();
+        if sent_ms >= next_padded_ms {
+            padding.resize(PADDING_BYTES, 0);
+            next_padded_ms = sent_ms + INTERVAL.as_millis() as u64;
+        }
         let beat = Beat {
             sds_id: server.id.0,
             process_id: server.process.as_bytes().to_vec(),
@@ -206,6 +219,7 @@ async fn beat(server: Arc<Server>, beats: mpsc::Sender<Beat>, answered: Arc<Answ
             newest_key_id: server.newest_key(),
             sent_ms,
             unanswered_ms: answered.unanswered_ms(before, sent_ms),
+            padding,
         };
         before = sent_ms;
         if beats.send(beat).await.is_err() {

@@ -24,6 +24,9 @@ const BEAT: Duration = Duration::from_secs(1);
 /// What a beat said of resync is shown for this long.
 const RESYNC_GOOD: Duration = Duration::from_secs(5);
 
+/// A server whose heartbeats are dropped opens a new stream every few seconds. One that has stopped doing so is just gone.
+const REOPENS_WITHIN: Duration = Duration::from_secs(30);
+
 /// How long who may be silent: the settings of the cluster (`pflex cluster set`).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Thresholds {
@@ -124,6 +127,8 @@ struct Entry {
     /// Heard in this leadership, not only known from the state.
     heard: bool,
     stream: Option<StreamId>,
+    /// When it first and last opened a stream since its last heartbeat.
+    opened: Option<(Instant, Instant)>,
     /// Since when its stream is broken.
     broken: Option<Instant>,
     /// Its control port refused a connection since then.
@@ -162,6 +167,7 @@ impl Tracker {
         entry.last_heard = now.checked_sub(heard.unanswered).unwrap_or(now);
         entry.heard = true;
         entry.stream = Some(stream);
+        entry.opened = None;
         entry.broken = None;
         entry.refused = false;
         entry.applied = entry.applied.max(heard.applied);
@@ -170,6 +176,21 @@ impl Tracker {
         for device in &heard.devices {
             entry.devices.entry(device.device).or_insert_with(|| DeviceEntry::new(device, now)).update(device, now);
         }
+    }
+
+    /// A server opened a stream. That is no sign of health: only a heartbeat on it is.
+    pub(super) fn stream_opened(&mut self, now: Instant, sds: SdsId) {
+        if let Some(entry) = self.entries.get_mut(&sds) {
+            entry.opened.get_or_insert((now, now)).1 = now;
+        }
+    }
+
+    /// The servers that keep opening streams on which no heartbeat arrives: small packets pass, padded ones do not.
+    pub(super) fn streams_without_beats(&self, now: Instant) -> Vec<SdsId> {
+        let reopens = |(first, last): (Instant, Instant)| {
+            last.saturating_duration_since(first) >= BEAT && now.saturating_duration_since(last) < REOPENS_WITHIN
+        };
+        self.entries.iter().filter(|(_, entry)| entry.opened.is_some_and(reopens)).map(|(sds, _)| *sds).collect()
     }
 
     /// A stream ended, for whatever reason; an older one than the present says nothing.
@@ -336,6 +357,7 @@ impl Entry {
             last_heard: now,
             heard: false,
             stream: None,
+            opened: None,
             broken: None,
             refused: false,
             left: false,

@@ -440,3 +440,19 @@ fn silence_of_most_is_held_and_a_proof_of_death_is_not() {
     let findings = tracker.findings(late, &known, &thresholds, false);
     assert_eq!((findings.held, findings.verdicts.len()), (None, 3), "dead is dead, however many");
 }
+
+#[test]
+fn streams_that_open_again_and_again_without_a_heartbeat_are_noticed() {
+    let start = Instant::now();
+    let at = |s: u64| start + Duration::from_secs(s);
+    let mut tracker = Tracker::default();
+    tracker.beat(at(0), ONE, &heard(0, false));
+    tracker.stream_opened(at(5), SdsId(1));
+    assert_eq!(tracker.streams_without_beats(at(9)), [], "its first heartbeat may be on its way");
+    tracker.stream_opened(at(10), SdsId(1));
+    assert_eq!(tracker.streams_without_beats(at(11)), [SdsId(1)]);
+    assert_eq!(tracker.streams_without_beats(at(60)), [], "it has stopped trying");
+    tracker.stream_opened(at(61), SdsId(1));
+    tracker.beat(at(61), ONE, &heard(0, false));
+    assert_eq!(tracker.streams_without_beats(at(62)), []);
+}

@@ -35,6 +35,8 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 const BATCH: usize = 256;
 /// The longest body of an answer to the greeting.
 const MAX_GREETING_BODY: u32 = 64 << 10;
+/// The payload of a probe's greeting. It is above the size of a jumbo frame, so that full-size packets are sent.
+const PROBE_PADDING: u32 = 16 << 10;
 
 /// Runs until all handles are dropped.
 pub(super) async fn run(
@@ -49,7 +51,7 @@ pub(super) async fn run(
         let Some(first) = submissions.recv().await else { return };
         let mut parked = VecDeque::from([first]);
         let began = Instant::now();
-        let connecting = tokio::time::timeout(patience.connect_timeout, connect(greeting, &routes));
+        let connecting = tokio::time::timeout(patience.connect_timeout, connect(greeting, &routes, 0));
         let connected = park_while(connecting, &mut submissions, &mut parked, &mut changes, &greeting, &routes).await;
         let connected = connected.unwrap_or_else(|_elapsed| Err(ConnectError::Timeout(patience.connect_timeout)));
         match connected {
@@ -82,13 +84,20 @@ pub(super) async fn run(
     }
 }
 
-/// Whether a device answers a connection of its own: whatever it says, it is reached.
+/// Whether a device answers a connection of its own: whatever it says, it is reached. A second, padded greeting finds a
+/// path that passes small packets and drops large ones.
 ///
 /// # Errors
 /// Why it does not.
 pub(in crate::engine) async fn probe(greeting: Greeting, patience: Patience, routes: &Routes) -> Result<(), String> {
-    match tokio::time::timeout(patience.connect_timeout, connect(greeting, routes)).await {
-        Err(_elapsed) => Err(ConnectError::Timeout(patience.connect_timeout).to_string()),
+    probe_with(0, patience.connect_timeout, greeting, routes).await?;
+    probe_with(PROBE_PADDING, 2 * patience.connect_timeout, greeting, routes).await
+}
+
+async fn probe_with(padding: u32, timeout: Duration, greeting: Greeting, routes: &Routes) -> Result<(), String> {
+    match tokio::time::timeout(timeout, connect(greeting, routes, padding)).await {
+        Err(_elapsed) if padding > 0 => Err("small packets pass and large ones are lost; check the MTU".to_owned()),
+        Err(_elapsed) => Err(ConnectError::Timeout(timeout).to_string()),
         Ok(Err(error @ (ConnectError::Connect(_) | ConnectError::Socket(_)))) => Err(error.to_string()),
         Ok(Ok(_) | Err(_)) => Ok(()),
     }
@@ -113,31 +122,46 @@ enum ConnectError {
     Timeout(Duration),
 }
 
-/// Connects and exchanges greetings; returns also the version to speak.
-async fn connect(greeting: Greeting, routes: &Routes) -> Result<(DataStream, u16), ConnectError> {
+/// Connects and exchanges greetings, with `padding` bytes of payload; returns also the version to speak.
+async fn connect(greeting: Greeting, routes: &Routes, padding: u32) -> Result<(DataStream, u16), ConnectError> {
     let (server, address) = routes.address(greeting.device).ok_or(ConnectError::NoAddress(greeting.device))?;
     let mut stream = dial_data(&address, server).await?;
     let Greeting { cluster, sdc, process, device } = greeting;
     let (oldest, newest) = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION);
     let hello = Hello { oldest, newest, cluster, device, peer: Peer::Sdc { sdc, process } };
     let mut frame = Vec::with_capacity(128);
-    encode_frame(FrameKind::Hello, 0, &hello, 0, &mut frame);
+    encode_frame(FrameKind::Hello, 0, &hello, padding, &mut frame);
+    frame.resize(frame.len() + padding as usize, 0);
     stream.write_all(&frame).await?;
     stream.flush().await?;
 
-    let mut header = [0; HEADER_SIZE];
-    stream.read_exact(&mut header).await?;
-    let header = FrameHeader::parse(&header)?;
-    if header.body_len > MAX_GREETING_BODY || header.payload_len > 0 {
-        return Err(ConnectError::Unexpected(header.kind));
+    let (mut header, mut body) = read_greeting_frame(&mut stream, padding).await?;
+    // A server echoes a padded greeting before it answers. Release 0.3.0 only answers.
+    if padding > 0 && header.kind == FrameKind::Hello {
+        (header, body) = read_greeting_frame(&mut stream, 0).await?;
     }
-    let mut body = vec![0; header.body_len as usize];
-    stream.read_exact(&mut body).await?;
     match header.kind {
         FrameKind::HelloReply => Ok((stream, header.decode::<HelloReply>(&body)?.version)),
         FrameKind::Refusal => Err(ConnectError::Refused(header.decode::<Refusal>(&body)?.why)),
         other => Err(ConnectError::Unexpected(other)),
     }
+}
+
+/// Returns the header and the body of the next frame, and skips its payload.
+async fn read_greeting_frame(
+    stream: &mut DataStream,
+    max_payload: u32,
+) -> Result<(FrameHeader, Vec<u8>), ConnectError> {
+    let mut header = [0; HEADER_SIZE];
+    stream.read_exact(&mut header).await?;
+    let header = FrameHeader::parse(&header)?;
+    if header.body_len > MAX_GREETING_BODY || header.payload_len > max_payload {
+        return Err(ConnectError::Unexpected(header.kind));
+    }
+    let mut body = vec![0; header.rest_len()];
+    stream.read_exact(&mut body).await?;
+    body.truncate(header.body_len as usize);
+    Ok((header, body))
 }
 
 /// Waits for `connecting`; meanwhile requests gather, and those leave whose primary has moved: a dead device must not hold

@@ -15,7 +15,7 @@ mod write;
 mod zeros;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -30,6 +30,7 @@ use tracing::{debug, warn};
 use self::pace::Pace;
 use self::unflushed::Unflushed;
 use super::Engine;
+use super::in_flight::InFlight;
 use super::ledger::Ledger;
 use super::link::{Answer, AttemptError, Operation, Request};
 use super::marks::Memories;
@@ -46,6 +47,11 @@ const PARTS_AT_ONCE: usize = 33;
 /// How long an SDS may be behind the map of this client: liveness is lost after 3 s without the leader.
 const GRACE: Duration = Duration::from_secs(3);
 
+/// A part that has been retried for this long is reported to the MDM. The cause is recorded from half of it on.
+const LONG_WAIT: Duration = Duration::from_secs(4);
+/// The cause of a wait for a placement group without a primary.
+const NO_PRIMARY: &str = "no copy of its placement group is alive";
+
 /// What the map says of a volume and its mapping to this client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeSpec {
@@ -61,7 +67,7 @@ pub struct VolumeSpec {
     pub per_io: bool,
 }
 
-/// Counters of one volume; each only ever rises.
+/// Counters of one volume, which only ever rise, and its requests in flight.
 #[derive(Debug, Default)]
 pub struct Statistics {
     /// Reads done.
@@ -76,11 +82,36 @@ pub struct Statistics {
     pub retries: AtomicU64,
     /// Requests that failed for good.
     pub errors: AtomicU64,
-    /// The longest time that a request took, as its client saw it, in microseconds.
+    /// The longest time that a finished request took, as its client saw it, in microseconds.
     pub longest_stall_us: AtomicU64,
+    /// Requests since their arrival, with the time for which limits hold them back.
+    pub(super) requests: InFlight,
+    /// Parts since their first failed attempt. A request that is only large, throttled or slow is not among them.
+    retried_parts: InFlight,
+    /// Why the last attempt of a part that has long been retried failed.
+    last_failure: Mutex<String>,
 }
 
 impl Statistics {
+    /// The longest time that a request took or has waited so far.
+    pub fn longest_stall(&self) -> Duration {
+        let waiting = self.requests.oldest(Instant::now());
+        waiting.max(Duration::from_micros(self.longest_stall_us.load(Ordering::Relaxed)))
+    }
+
+    /// For how long the oldest part has been retried, and why; none unless that is long.
+    pub fn long_wait(&self) -> Option<(Duration, String)> {
+        let waited = self.retried_parts.oldest(Instant::now());
+        (waited >= LONG_WAIT)
+            .then(|| (waited, self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()))
+    }
+
+    fn note_failure(&self, pace: &Pace, pg: PgId, why: &dyn std::fmt::Display) {
+        if pace.stalled().is_some_and(|stalled| stalled >= LONG_WAIT / 2) {
+            *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = format!("pg {pg}: {why}");
+        }
+    }
+
     /// Reads, writes, bytes read, bytes written.
     pub fn counters(&self) -> [u64; 4] {
         [&self.reads, &self.writes, &self.read_bytes, &self.written_bytes].map(|count| count.load(Ordering::Relaxed))
@@ -205,7 +236,11 @@ impl Volume {
         attempts: &mut impl Attempts,
     ) -> Result<Answer, IoError> {
         let mut pace = Pace::new(allowed);
+        let mut retried = None;
         loop {
+            if pace.is_retrying() {
+                retried.get_or_insert_with(|| self.statistics.retried_parts.enter(Instant::now()));
+            }
             if pace.is_retrying() && part.length > 0 {
                 // The groups of the pool may have doubled since it was planned (S25), or the volume may have moved.
                 let layout = self.spec().layout;
@@ -219,7 +254,8 @@ impl Volume {
             let mut changes = pace.is_retrying().then(|| self.engine.routes.subscribe());
             let Some((epoch, device)) = self.primary_of(part.pg) else {
                 let changes = changes.get_or_insert_with(|| self.engine.routes.subscribe());
-                pace.wait(changes, "no copy of its placement group is alive").await?;
+                self.statistics.note_failure(&pace, part.pg, &NO_PRIMARY);
+                pace.wait(changes, NO_PRIMARY).await?;
                 continue;
             };
             let token = self.auth.version();
@@ -240,6 +276,7 @@ impl Volume {
                 Err(error) => error,
             };
             self.statistics.retries.fetch_add(1, Ordering::Relaxed);
+            self.statistics.note_failure(&pace, part.pg, &error);
             let learned = match &error {
                 AttemptError::Refused(refusal) => {
                     refusal.config.as_ref().is_some_and(|config| self.engine.routes.learn(config))

@@ -1,0 +1,121 @@
+//! The background jobs that should advance now, each with the counters that show whether it does.
+
+use std::collections::BTreeMap;
+
+use pflex_proto::ids::{PoolId, VtreeId};
+
+use crate::{
+    api::Api,
+    liveness::progress::Counters,
+    state::{
+        State,
+        model::{CutId, JobId, JobKind, JobState},
+    },
+};
+
+/// Identifies a job from one sample to the next.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum JobKey {
+    /// A rebuild, drain or rebalance.
+    Replicas(PoolId, JobId),
+    Scrub(PoolId),
+    VolumeMove(VtreeId),
+    /// A snapshot, clone, restore or shrink.
+    Barrier(CutId),
+}
+
+/// One job in one sample.
+#[derive(Clone, Debug)]
+pub(super) struct JobSample {
+    pub(super) counters: Counters,
+    /// The pool or volume, as `noun name`.
+    pub(super) object: String,
+    pub(super) name: String,
+    /// What the job waits for, or where to look.
+    pub(super) hint: String,
+}
+
+pub(super) fn sample(api: &Api, state: &State) -> BTreeMap<JobKey, JobSample> {
+    let mut jobs = BTreeMap::new();
+    // Nothing runs during a recovery, which is a reason against health by itself.
+    if !state.is_recovering() {
+        replica_jobs(api, state, &mut jobs);
+        scrubs(api, state, &mut jobs);
+        volume_jobs(api, state, &mut jobs);
+    }
+    jobs
+}
+
+fn replica_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
+    let resync = api.liveness().resync();
+    for job in state.all_jobs().filter(|job| !job.is_finished()) {
+        let Some(pool) = state.pool(job.pool).filter(|pool| !pool.rebuild.paused) else { continue };
+        // A rebuild that waits for a lost server is reported with that server.
+        if (job.kind, job.state) == (JobKind::Rebuild, JobState::Waiting) {
+            continue;
+        }
+        let in_pool = resync.iter().filter(|(id, _)| state.device(**id).is_some_and(|it| it.pool == Some(pool.id)));
+        // Bytes left rather than bytes sent: a copy that fails and starts over sends for ever.
+        let left_bytes = in_pool.map(|(_, resync)| resync.left_bytes).fold(0, u64::saturating_add);
+        let sample = JobSample {
+            counters: [job.groups_done, job.groups_left.into(), left_bytes],
+            object: format!("pool {}", pool.name),
+            name: job.kind.to_string(),
+            hint: format!("{} placement groups are left; see `pflex rebuild list`", job.groups_left),
+        };
+        jobs.insert(JobKey::Replicas(job.pool, job.id), sample);
+    }
+}
+
+fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
+    let reported = api.liveness().faults();
+    for pool in state.all_pools() {
+        let Some(scrub) = pool.scrub.filter(|scrub| scrub.runs()) else { continue };
+        // A scrub yields to the filling of replicas.
+        if state.jobs_of(pool.id).any(|job| !job.is_finished()) {
+            continue;
+        }
+        let (mut chunks, mut unfinished) = (0_u64, Vec::new());
+        for device in state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive) {
+            let part = reported.get(&device.id).map(|(_, part)| part).filter(|part| part.pass == scrub.pass);
+            chunks = chunks.saturating_add(part.map_or(0, |part| part.found.chunks));
+            if !part.is_some_and(|part| part.done) {
+                unfinished.push(device.id);
+            }
+        }
+        let hint = match unfinished.first() {
+            Some(first) => format!("{} devices have not finished; see `pflex why device {first}`", unfinished.len()),
+            None => "it waits for every server to confirm the cluster map".to_owned(),
+        };
+        let (counters, object) = ([scrub.pass, chunks, unfinished.len() as u64], format!("pool {}", pool.name));
+        jobs.insert(JobKey::Scrub(pool.id), JobSample { counters, object, name: "scrub".to_owned(), hint });
+    }
+}
+
+fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
+    for (_, moving) in state.all_moves() {
+        let Some(volume) = moving.volumes.first().and_then(|id| state.volume(*id)) else { continue };
+        let reports = api.servers().progress_of(state, moving.to_tree);
+        let copied_bytes = reports.iter().map(|report| report.copied_bytes).fold(0, u64::saturating_add);
+        let done_groups: usize = reports.iter().map(|report| report.done_pgs.len()).sum();
+        let trouble = reports.into_iter().map(|report| report.trouble).max().filter(|trouble| !trouble.is_empty());
+        let sample = JobSample {
+            counters: [moving.round.into(), copied_bytes, done_groups as u64],
+            object: format!("volume {}", volume.name),
+            name: "move".to_owned(),
+            hint: trouble.unwrap_or_else(|| "check the servers of both pools".to_owned()),
+        };
+        jobs.insert(JobKey::VolumeMove(moving.to_tree), sample);
+    }
+    for cut in state.all_cuts() {
+        let Some(volume) = cut.volumes.first().and_then(|first| state.volume(first.volume)) else { continue };
+        let sample = JobSample {
+            // Another attempt is no progress.
+            counters: Counters::default(),
+            object: format!("volume {}", volume.name),
+            name: "snapshot barrier".to_owned(),
+            hint: cut.void.clone().unwrap_or_else(|| "check the servers of its pool".to_owned()),
+        };
+        jobs.insert(JobKey::Barrier(cut.id), sample);
+    }
+}

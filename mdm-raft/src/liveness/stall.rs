@@ -1,0 +1,33 @@
+//! What components report of their own progress, and what the leader finds stuck (`api::stalls`).
+
+use pflex_proto::pb;
+
+/// The part of a health report that shows whether a component gets on with its work.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Condition {
+    /// The revision of a client's map. Clients of release 0.3.0 do not report it.
+    pub(crate) map_revision: Option<u64>,
+    /// A client's volumes with a request that has long been retried.
+    pub(crate) waiting: Vec<pb::WaitingIo>,
+    /// An MDM's file system, if it is short of space.
+    pub(crate) disk: Option<pb::DiskShortage>,
+}
+
+/// One finding.
+#[derive(Clone, Debug)]
+pub(crate) struct Stall {
+    /// A word for the log, which also tells two findings about one object apart.
+    pub(crate) kind: &'static str,
+    /// As `noun name`.
+    pub(crate) object: String,
+    /// Other objects whose `why` shows the finding.
+    pub(crate) related: Vec<String>,
+    pub(crate) is_critical: bool,
+    pub(crate) why: String,
+}
+
+impl Stall {
+    pub(crate) const fn warning(kind: &'static str, object: String, why: String) -> Self {
+        Self { kind, object, related: Vec::new(), is_critical: false, why }
+    }
+}

@@ -1,0 +1,68 @@
+//! The start times of operations that have not finished, so that one that hangs is visible while it hangs.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A set of operations in flight. It grows to the deepest queue seen, which the front end bounds.
+#[derive(Debug, Default)]
+pub struct InFlight(Mutex<Slots>);
+
+#[derive(Debug, Default)]
+struct Slots {
+    started: Vec<Option<Instant>>,
+    free: Vec<usize>,
+}
+
+/// Keeps one operation in the set until it is dropped, so a cancelled operation leaves too.
+#[derive(Debug)]
+pub(super) struct InFlightGuard<'a> {
+    set: &'a InFlight,
+    slot: usize,
+}
+
+impl InFlight {
+    pub(super) fn enter(&self, started: Instant) -> InFlightGuard<'_> {
+        let mut slots = self.slots();
+        let slot = slots.free.pop().unwrap_or_else(|| {
+            slots.started.push(None);
+            slots.started.len() - 1
+        });
+        slots.started[slot] = Some(started);
+        InFlightGuard { set: self, slot }
+    }
+
+    /// The age of the oldest operation; zero if there is none.
+    pub fn oldest(&self, now: Instant) -> Duration {
+        self.slots().started.iter().flatten().min().map_or(Duration::ZERO, |at| now.saturating_duration_since(*at))
+    }
+
+    fn slots(&self) -> MutexGuard<'_, Slots> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for InFlightGuard<'_> {
+    fn drop(&mut self) {
+        let mut slots = self.set.slots();
+        slots.started[self.slot] = None;
+        slots.free.push(self.slot);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_unfinished_operation_counts_and_slots_are_reused() {
+        let (set, start) = (InFlight::default(), Instant::now());
+        let at = |s| start + Duration::from_secs(s);
+        let (first, second) = (set.enter(at(0)), set.enter(at(4)));
+        assert_eq!(set.oldest(at(10)).as_secs(), 10);
+        drop(first);
+        let third = set.enter(at(9));
+        assert_eq!((set.oldest(at(10)).as_secs(), set.slots().started.len()), (6, 2));
+        drop((second, third));
+        assert_eq!(set.oldest(at(10)), Duration::ZERO);
+    }
+}
