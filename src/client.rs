@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use pflex_common::{
     mdm::{Connection, MdmClient, MdmError, Patience, RequestId},
-    net::Endpoint,
+    net::{CertificateProblem, Endpoint},
 };
 use pflex_proto::status::{self, Reason};
 use tokio::sync::OnceCell;
@@ -162,7 +162,10 @@ impl Session {
                 break;
             }
         }
-        Err(Failure::status(what, last))
+        match CertificateProblem::among(&self.mdm.members()).filter(|_| status::reason(&last).is_none()) {
+            Some(problem) => Err(Failure::new(Exit::Unreachable, format!("{what}: {problem}")).cause(last)),
+            None => Err(Failure::status(what, last)),
+        }
     }
 
     pub(crate) const fn patience(&self) -> Patience {
@@ -171,6 +174,9 @@ impl Session {
 
     /// `assurance` is what can be said of the cluster if nobody executed the request.
     fn failure(&self, what: &str, assurance: &str, error: MdmError) -> Failure {
+        if error.certificate_problem().is_some() {
+            return Failure::new(Exit::Unreachable, format!("{what}: {error}{assurance}")).cause(error);
+        }
         let waited = format_duration(self.timeout);
         match error {
             MdmError::Refused(status) => {

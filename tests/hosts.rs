@@ -92,8 +92,6 @@ echo "secured and well"
 /// Nothing but `init` and tokens: no certificate, no uuid and no configuration is written by hand.
 const JOINING: &str = r#"
 export HOME=$dir
-# A certificate names the address that its request came from, which here would be that of whichever MDM leads.
-for host in 2 3; do ip route replace table local local 10.99.0.$host dev lo src 10.99.0.1; done
 token() { "$pflex" cluster join-token create --timeout 60s -o name --role "$@"; }
 # What must fail with status 5 and say why.
 refused() {
@@ -346,6 +344,83 @@ echo "$password" | "$pflex" login admin --password-stdin
 echo "encrypted and well"
 "#;
 
+/// Every process reads its wall clock from a file. `$faketime` is the library that does that.
+const CLOCKS: &str = r#"
+export HOME=$dir
+declare -A process
+exec_by_clock() {
+	exec env LD_PRELOAD="$faketime" FAKETIME_TIMESTAMP_FILE="$dir/${clock:-clock}" FAKETIME_CACHE_DURATION=1 \
+		FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 "$pflex" "$@"
+}
+cli() { (exec_by_clock "$@"); }
+start() { for name; do exec_by_clock "${name%?}" --config "$name/${name%?}.toml" 2>>"$name.log" & process[$name]=$!; done; }
+power_off() { for name; do kill -9 "${process[$name]}"; wait "${process[$name]}" 2>/dev/null || true; done; }
+token() { cli cluster join-token create --timeout 60s -o name --role "$@"; }
+join() { local name=$1; shift; cli "${name%?}" --join "$(token "${name%?}")" --data-dir "$name" --no-start "$@"; }
+fails_with() { local why=$1; shift; ! "$@" >said 2>&1 && grep -q "$why" said; }
+reads() { until_so qemu-io -r -f raw -c 'read -P 0x5a 0 1M' nbd://127.0.0.1:8005/db; until_so cli status --check; }
+field() { openssl x509 -noout -in "$1/tls/server-cert.pem" "${@:2}"; }
+all="mdm1 mdm2 mdm3 sds1 sds2 sdc1 mgmt1"
+
+echo +0 >clock
+cli cluster init --address 10.99.0.1 --data-dir mdm1 >/dev/null
+start mdm1
+for host in 2 3; do join mdm$host --address 10.99.0.$host; start mdm$host; done
+voters() { [ "$(cli cluster status | grep -c '"role": "\(leader\|follower\)"')" = 3 ]; }
+until_so voters
+for host in 1 2; do join sds$host --address 10.99.0.$host --device disk$host --device-size 1GiB; done
+join sdc1 --address 10.99.0.3
+join sdc2 --address 10.99.0.2
+join mgmt1 --address console.test
+start sds1 sds2 sdc1 mgmt1
+cli sdc remove sdc2 --yes
+devices() { [ "$(cli device list -o json | grep -c '"incarnation"')" = 2 ]; }
+until_so devices
+cli pool create default --domain default >/dev/null
+cli volume create db --size 64MiB >/dev/null
+cli volume map db sdc1 --wait --timeout 60s >/dev/null
+qemu-io -f raw -c 'write -P 0x5a 0 1M' nbd://127.0.0.1:8005/db
+unused=$(token sdc) key=$(cli key create nightly --role monitor --valid 90d -o name) serial=$(field mgmt1 -serial)
+lasting=$(cli key create lasting --role monitor --valid 500d -o name)
+
+echo "off for 400 days"
+power_off $all
+echo +400d >clock
+start ${all/mdm3/}
+# The expired certificate of an MDM that stays off does not lock the command line out on its host.
+PFLEX_TLS=mdm3/tls PFLEX_TOKEN=$lasting cli volume list --timeout 60s >/dev/null
+start mdm3
+reads
+reissued() { [ "$(field mgmt1 -serial)" != "$serial" ]; }
+until_so reissued
+field mgmt1 -ext subjectAltName | grep DNS:console.test
+fails_with "time of this token is over" cli sdc --join "$unused" --data-dir late
+PFLEX_TOKEN=$key fails_with "time of this token is over" cli volume list
+cli key create nightly --role monitor --valid 90d >/dev/null
+serial=$(field sdc2 -serial)
+exec_by_clock sdc --config sdc2/sdc.toml --set nbd=127.0.0.1:8006 2>sdc2.log & process[sdc2]=$!
+until_so grep -q "cannot be reissued: .* was removed" sdc2.log
+until_so grep -q "rejected this process's certificate" sdc2.log
+[ "$(field sdc2 -serial)" = "$serial" ]
+power_off sdc2
+
+echo "every clock was 400 days ahead, and one server's now shows 1970"
+power_off $all
+echo +0 >clock
+echo '@1970-01-02 00:00:00' >reset
+clock=reset start sds2
+start ${all/sds2/}
+until_so grep -q "is not valid before .* clock shows 1970" sds2.log
+echo +0 >reset
+reads
+
+cli cluster init --address 10.99.0.1 --data-dir other --for-service >/dev/null 2>&1
+for stale in "" --stale; do
+	PFLEX_TLS=other/tls until_so fails_with "not signed by a CA that this process trusts" cli volume list $stale --timeout 1s
+done
+echo "back and well"
+"#;
+
 fn certificates(dir: &Path) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -407,4 +482,18 @@ fn a_cluster_in_plain_text_is_secured_by_one_command_while_io_goes_on() {
     let logs = ["mdm1", "mdm2", "mdm3", "sds1", "sds2", "sds3", "sdc1", "mgmt1"];
     let Some(said) = told(SECURING, dir.path(), &logs) else { return };
     assert!(said.contains("encrypted and well") && said.contains("db"), "{said}");
+}
+
+#[test]
+fn a_cluster_comes_back_by_itself_after_400_days_off_and_after_wrong_clocks() {
+    let libraries =
+        fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));
+    let Some(faketime) = libraries.into_iter().find(|library| library.exists()) else {
+        return eprintln!("libfaketime is not installed; nothing was tested");
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let story = format!("faketime={}{CLOCKS}", faketime.display());
+    let logs = ["mdm1", "mdm2", "mdm3", "sds1", "sds2", "sdc1", "sdc2", "mgmt1"];
+    let Some(said) = told(&story, dir.path(), &logs) else { return };
+    assert!(said.contains("back and well"), "{said}");
 }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use pflex_common::{
-    net::{data, identity},
+    net::{CertificateProblem, Endpoint, data, identity},
     shutdown::Shutdown,
     telemetry,
 };
@@ -48,7 +48,7 @@ impl Client {
         let no_thread = |error| Error::io("start a thread", &error);
         let shared =
             Shared { driver: Arc::new(Driver::start(config.sdc.busy_poll).map_err(no_thread)?), ended: Arc::default() };
-        let mdms = config.sdc.mdm.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let mdms = config.sdc.mdm.clone();
         let ((ready, volumes), shutdown) = (oneshot::channel(), Shutdown::new());
         let embedding = Embedding { data: shared.driver.handle(), ready };
         let (ended, stop) = (Arc::clone(&shared.ended), shutdown.clone());
@@ -84,7 +84,7 @@ impl Client {
 pub struct Connecting {
     volumes: oneshot::Receiver<Arc<MappedVolumes>>,
     control: Control,
-    mdms: String,
+    mdms: Vec<Endpoint>,
 }
 
 impl Connecting {
@@ -100,10 +100,15 @@ impl Connecting {
                 control.stop();
                 Err(control.shared.ended.get().cloned().unwrap_or_else(Error::panicked))
             }
-            Err(_elapsed) => Err(Error::new(
-                libc::ETIMEDOUT,
-                format!("not registered with the MDMs at {mdms} within {timeout:?}; PFLEX_LOG=debug shows why"),
-            )),
+            Err(_elapsed) => {
+                let why = CertificateProblem::among(&mdms)
+                    .map_or_else(|| "; PFLEX_LOG=debug shows why".to_owned(), |problem| format!(": {problem}"));
+                let mdms = mdms.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                Err(Error::new(
+                    libc::ETIMEDOUT,
+                    format!("not registered with the MDMs at {mdms} within {timeout:?}{why}"),
+                ))
+            }
         }
     }
 }

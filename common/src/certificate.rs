@@ -3,12 +3,13 @@
 //! It stands in the certificate as a URI, `pflex://CLUSTER/ROLE/ID`, so that processes recognise one another wherever they are.
 //! Certificates that people bring themselves have none, and are known by the names and addresses in them. Pure.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, net::IpAddr, str::FromStr};
 
 use pflex_proto::{ids::ClusterId, join_token::Fingerprint};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use uuid::Uuid;
 use webpki::EndEntityCert;
+use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 const SCHEME: &str = "pflex://";
 
@@ -130,6 +131,54 @@ impl Member {
 pub(crate) fn names_unknown_member(certificate: &CertificateDer<'_>) -> bool {
     let is_named = |parsed: EndEntityCert<'_>| parsed.valid_uri_names().any(|name| name.starts_with(SCHEME));
     Member::of(certificate).is_none() && EndEntityCert::try_from(certificate).is_ok_and(is_named)
+}
+
+/// The contents of a process's certificate. Parsing verifies nothing.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Leaf {
+    /// `None` for a certificate from the operator's own CA.
+    pub member: Option<Member>,
+    /// Start of the validity period, in milliseconds since 1970.
+    pub not_before_ms: u64,
+    /// End of the validity period, in milliseconds since 1970.
+    pub not_after_ms: u64,
+    /// The raw public key.
+    pub public_key: Vec<u8>,
+    /// Its DNS names and IP addresses.
+    pub hosts: Vec<String>,
+}
+
+impl Leaf {
+    /// Parses the first certificate of a PEM chain.
+    pub fn from_pem(chain: &[u8]) -> Option<Self> {
+        let der = CertificateDer::from_pem_slice(chain).ok()?;
+        let (_, parsed) = parse_x509_certificate(&der).ok()?;
+        let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
+        let names = parsed.subject_alternative_name().ok()?;
+        Some(Self {
+            member: Member::of(&der),
+            not_before_ms: ms(parsed.validity().not_before.timestamp()),
+            not_after_ms: ms(parsed.validity().not_after.timestamp()),
+            public_key: parsed.public_key().subject_public_key.data.to_vec(),
+            hosts: names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect(),
+        })
+    }
+
+    /// Whether this wall-clock time is within the validity period.
+    pub const fn is_valid_at(&self, now_ms: u64) -> bool {
+        self.not_before_ms <= now_ms && now_ms <= self.not_after_ms
+    }
+}
+
+fn host(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    }
 }
 
 /// By what a certificate is known, from its PEM; none: it is none.

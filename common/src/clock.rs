@@ -68,7 +68,7 @@ fn civil(days: u64) -> (u64, u64, u64) {
     (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 
-/// What the wall clock shows, in milliseconds since 1970. For people, and to say whose clock is off: nothing is decided by it.
+/// What the wall clock shows, in milliseconds since 1970. For people, and for the expiry of credentials; never for data.
 pub fn wall_ms() -> u64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)

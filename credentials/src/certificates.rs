@@ -1,7 +1,8 @@
 //! The certificates that a process has from its cluster's own authority: files in its data directory, and a new certificate in
 //! time, while it runs.
 //!
-//! The key stays the same, so that no crash can leave a certificate beside another's key.
+//! The key stays the same, so that no crash can leave a certificate beside another's key. A certificate that is outside its
+//! validity period, after a long outage or from a wrong clock, cannot be presented in a handshake; the MDMs reissue it instead.
 
 use std::{
     fs::DirBuilder,
@@ -12,7 +13,8 @@ use std::{
 };
 
 use pflex_common::{
-    clock::wall_ms,
+    certificate::Leaf,
+    clock::{rfc3339, wall_ms},
     durable::{self, DurableError},
     mdm::{MdmClient, MdmError, Patience},
     net::{
@@ -21,8 +23,9 @@ use pflex_common::{
     },
     tls::{AUTHORITY, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };
-use pflex_proto::pb::{self, AuthoritiesRequest, RenewRequest, joining_client::JoiningClient};
+use pflex_proto::pb::{self, AuthoritiesRequest, ReissueRequest, RenewRequest, joining_client::JoiningClient};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
+use tokio::time::Instant;
 
 /// In a data directory.
 const DIR: &str = "tls";
@@ -31,6 +34,12 @@ const MODE: &str = "mode";
 const NONE: &str = "none";
 /// When the next certificate is due, in milliseconds of the wall clock.
 pub const DUE: &str = "renew-at";
+/// DNS names and IP addresses to ask for in each certificate, one a line.
+const HOSTS: &str = "hosts";
+/// How soon a change of the clock or of the certificate file is noticed.
+const TICK: Duration = Duration::from_secs(5);
+/// After a failed reissue, unless the cluster refused it: the process is locked out until one succeeds.
+const RETRY_REISSUE: Duration = Duration::from_secs(5);
 /// The clock may be set while this waits.
 const LOOK_EVERY: Duration = Duration::from_secs(600);
 /// After a try that failed: a third of the certificate's life is left.
@@ -58,6 +67,14 @@ pub enum CertificateError {
 enum RenewError {
     #[error("the key is none: {0}")]
     Key(String),
+    #[error(
+        "the MDM leader issued a certificate for {} to {}, and this host's clock shows {}; correct the clock of this host or \
+         of the leader",
+        rfc3339(*.not_before_ms),
+        rfc3339(*.not_after_ms),
+        rfc3339(*.now_ms)
+    )]
+    ClocksDiffer { not_before_ms: u64, not_after_ms: u64, now_ms: u64 },
     #[error(transparent)]
     Mdm(#[from] MdmError),
     #[error(transparent)]
@@ -100,6 +117,22 @@ impl Certificates {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(broken)?;
         durable::replace_private(&path, key.serialize_pem().as_bytes())?;
         Ok(key)
+    }
+
+    /// Saves the host that the process was given as its address, so that every later certificate names it too.
+    pub fn save_host(&self, host: &str) -> Result<(), CertificateError> {
+        Ok(durable::replace_private(&self.0.join(HOSTS), format!("{host}\n").as_bytes())?)
+    }
+
+    /// The hosts to ask for in a certificate. The MDMs add those that the process registered.
+    pub fn hosts(&self) -> Vec<String> {
+        let text = std::fs::read_to_string(self.0.join(HOSTS)).unwrap_or_default();
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
+    /// Whether the certificate is from the cluster's CA, and expired or not valid yet at this wall-clock time.
+    pub fn is_out_of_date(&self, now_ms: u64) -> bool {
+        self.leaf().is_some_and(|leaf| leaf.member.is_some() && !leaf.is_valid_at(now_ms))
     }
 
     /// Keeps what the cluster has given.
@@ -151,15 +184,31 @@ impl Certificates {
         }
         let (here, client) = (Self(dir), MdmClient::new(kind, mdm.clone()));
         // With connections of its own, which show the certificate to an MDM on the same host, too.
-        let showing = MdmClient::new(kind, mdm);
-        let mut shown = here.shown();
+        let showing = MdmClient::new(kind, mdm.clone());
+        let anonymous = MdmClient::new(kind, mdm);
+        let (mut shown, mut was_out_of_date, mut next) = (here.shown(), false, Instant::now());
         loop {
             // A process beside this one may have the same certificate, and have got the next one.
             let now = here.shown();
             if now != shown && identity::renew(&here.0).is_ok() {
                 shown = now;
             }
+            let is_out_of_date = here.is_out_of_date(wall_ms());
+            if std::mem::replace(&mut was_out_of_date, is_out_of_date) == is_out_of_date && Instant::now() < next {
+                tokio::time::sleep_until(next.min(Instant::now() + TICK)).await;
+                continue;
+            }
             let wait = match here.due_in(wall_ms()) {
+                _ if is_out_of_date => match here.reissue(&anonymous).await {
+                    Ok(()) => {
+                        tracing::info!("this process's certificate was outside its validity period and is reissued");
+                        Duration::ZERO
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "this process's certificate is expired or not valid yet; retrying its reissue");
+                        if matches!(error, RenewError::Mdm(MdmError::Refused(_))) { RETRY } else { RETRY_REISSUE }
+                    }
+                },
                 Duration::ZERO => match here.renew(&showing).await {
                     Ok(()) => {
                         tracing::info!("this process has a new certificate");
@@ -178,12 +227,16 @@ impl Certificates {
                     }
                 },
             };
-            tokio::time::sleep(wait).await;
+            next = Instant::now() + wait;
         }
     }
 
     fn shown(&self) -> Option<Vec<u8>> {
         std::fs::read(self.0.join(SERVER_CERTIFICATE)).ok()
+    }
+
+    fn leaf(&self) -> Option<Leaf> {
+        Leaf::from_pem(&self.shown()?)
     }
 
     /// Trusts whom the cluster trusts. A certificate of a new authority comes later, when the others trust it, too.
@@ -210,10 +263,21 @@ impl Certificates {
         durable::replace_private(&self.0.join(AUTHORITY), authorities.as_bytes())
     }
 
-    /// One whose time is not known is due.
+    /// One whose time is not known is due. [`DUE`] may have been written under a wrong clock, so it only brings a renewal forward:
+    /// it never delays one beyond two thirds of the validity period, or beyond [`OTHERS_FOLLOW`] after a rotation of the CA.
     fn due_in(&self, now_ms: u64) -> Duration {
         let text = std::fs::read_to_string(self.0.join(DUE)).unwrap_or_default();
-        Duration::from_millis(text.trim().parse::<u64>().unwrap_or(0).saturating_sub(now_ms))
+        let by_dates = |leaf: Leaf| due(leaf.not_before_ms, leaf.not_after_ms.saturating_sub(leaf.not_before_ms));
+        let due_ms = text.trim().parse::<u64>().unwrap_or(0).min(self.leaf().map_or(u64::MAX, by_dates));
+        let wait = Duration::from_millis(due_ms.saturating_sub(now_ms));
+        if wait > OTHERS_FOLLOW && self.predates_newest_ca() { Duration::ZERO } else { wait }
+    }
+
+    /// A chain contains the certificate of the CA that signed it, and the newest CA is the last of the trusted ones.
+    fn predates_newest_ca(&self) -> bool {
+        let read = |file| std::fs::read_to_string(self.0.join(file)).unwrap_or_default();
+        let trusted = read(AUTHORITY);
+        trusted.rfind("-----BEGIN").is_some_and(|at| !read(SERVER_CERTIFICATE).contains(trusted[at..].trim()))
     }
 
     async fn renew(&self, client: &MdmClient) -> Result<(), RenewError> {
@@ -222,11 +286,33 @@ impl Certificates {
         let key = KeyPair::from_pem(&text).map_err(|error| wrong(error.to_string()))?;
         let public_key = key.public_key_raw().to_vec();
         let given = identity::showing(client.read(Patience::within(PATIENCE), |connection| {
-            let request = RenewRequest { public_key: public_key.clone() };
+            let request = RenewRequest { public_key: public_key.clone(), hosts: self.hosts() };
             async move { JoiningClient::new(connection).renew(request).await }
         }));
-        self.keep(&given.await?)?;
-        Ok(identity::renew(&self.0)?)
+        self.install(&given.await?, wall_ms())
+    }
+
+    async fn reissue(&self, client: &MdmClient) -> Result<(), RenewError> {
+        let certificate = String::from_utf8_lossy(&self.shown().unwrap_or_default()).into_owned();
+        let request = ReissueRequest { certificate, hosts: self.hosts() };
+        let given = identity::anonymously(client.read(Patience::within(PATIENCE), |connection| {
+            let request = request.clone();
+            async move { JoiningClient::new(connection).reissue(request).await }
+        }));
+        self.install(&given.await?, wall_ms())
+    }
+
+    /// A certificate that is not valid by this host's clock never replaces one that is. It does replace another invalid one,
+    /// because the wrong clock may be this host's.
+    fn install(&self, given: &pb::Certificates, now_ms: u64) -> Result<(), RenewError> {
+        let invalid = Leaf::from_pem(given.chain.as_bytes()).filter(|leaf| !leaf.is_valid_at(now_ms));
+        if invalid.is_none() || self.is_out_of_date(now_ms) {
+            self.keep(given)?;
+            identity::renew(&self.0)?;
+        }
+        invalid.map_or(Ok(()), |Leaf { not_before_ms, not_after_ms, .. }| {
+            Err(RenewError::ClocksDiffer { not_before_ms, not_after_ms, now_ms })
+        })
     }
 }
 
@@ -237,7 +323,54 @@ const fn due(now_ms: u64, valid_ms: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use rcgen::{CertificateParams, SanType, date_time_ymd};
+
     use super::*;
+
+    const DAY_MS: u64 = 86_400_000;
+
+    fn start_of(year: i32) -> u64 {
+        u64::try_from(date_time_ymd(year, 1, 1).unix_timestamp()).unwrap() * 1_000
+    }
+
+    /// A certificate for the key in `here` that is valid from 1 January to 1 April of `year`, and is its own CA.
+    fn issued_in(here: &Certificates, year: i32) -> pb::Certificates {
+        let mut params = CertificateParams::default();
+        let member = "pflex://00000000-0000-0000-0000-000000000007/sds/3";
+        params.subject_alt_names.push(SanType::URI(member.try_into().unwrap()));
+        (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year, 4, 1));
+        let chain = params.self_signed(&here.own_key().unwrap()).unwrap().pem();
+        pb::Certificates { authorities: chain.clone(), chain, valid_ms: 90 * DAY_MS }
+    }
+
+    #[test]
+    fn a_renewal_time_from_a_clock_that_was_ahead_delays_no_renewal() {
+        let dir = tempfile::tempdir().unwrap();
+        let (here, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
+        let given = issued_in(&here, 2030);
+        here.write(&given).unwrap();
+        std::fs::write(here.dir().join(DUE), start_of(2040).to_string()).unwrap();
+        assert_eq!(here.due_in(now), Duration::from_millis(60 * DAY_MS));
+        // A rotation that was noticed while the clock was 20 days ahead.
+        here.trust(&(given.authorities + &issued_in(&here, 2031).chain), now + 20 * DAY_MS).unwrap();
+        assert_eq!(here.due_in(now + 20 * DAY_MS), OTHERS_FOLLOW);
+        assert_eq!(here.due_in(now), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_certificate_from_a_leader_with_a_wrong_clock_does_not_replace_a_valid_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let (here, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
+        here.write(&issued_in(&here, 2030)).unwrap();
+        for wrong_year in [2029, 2031] {
+            let error = here.install(&issued_in(&here, wrong_year), now).unwrap_err();
+            assert!(error.to_string().contains("correct the clock"), "{error}");
+            assert!(!here.is_out_of_date(now));
+        }
+        assert!(here.is_out_of_date(start_of(2031)));
+        here.install(&issued_in(&here, 2031), start_of(2031)).unwrap();
+        assert!(!here.is_out_of_date(start_of(2031)));
+    }
 
     #[test]
     fn a_certificate_is_due_at_two_thirds_of_its_life_and_one_of_unknown_age_at_once() {

@@ -7,8 +7,8 @@ global:
 rule_files:
   - pflex-rules.yml
 
-# Processes that joined their cluster with a token answer other hosts by TLS only. Then the job needs these two, and addresses in the
-# place of names, because certificates name no hosts:
+# Processes that joined their cluster with a token answer other hosts by TLS only. Then the job needs these two, and each target as
+# the process was given it in `--address`:
 #     scheme: https
 #     tls_config: { ca_file: /etc/pflex/tls/ca-cert.pem }
 scrape_configs:

@@ -1,24 +1,31 @@
-//! Signs certificates for the cluster's processes. Pure but for the randomness of a new key: the time is an argument.
+//! Signs certificates for the cluster's processes. Pure but for the randomness of keys and serial numbers: the time is an argument.
 //!
-//! A certificate says whom it is for as a URI ([`Member`]), and the addresses beside it only serve programs that know no such
+//! A certificate says whom it is for as a URI ([`Member`]), and the hosts beside it only serve programs that know no such
 //! names: browsers, and what reads metrics.
 
 use std::net::IpAddr;
 
-use pflex_common::certificate::Member;
+use pflex_common::certificate::{Leaf, Member};
 use pflex_proto::ids::ClusterId;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SignatureAlgorithm, string::Ia5String,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, date_time_ymd,
+    string::Ia5String,
+};
+use rustls::{
+    RootCertStore,
+    client::verify_server_cert_signed_by_trust_anchor,
+    pki_types::{CertificateDer, DnsName, UnixTime, pem::PemObject as _},
+    server::ParsedCertificate,
 };
 use time::{Duration, OffsetDateTime};
 
-/// How long a process's certificate is good. A process that was away for a third of it needs a token to come back.
+/// How long a process's certificate is good.
 pub const CERTIFICATE_LIFE: Duration = Duration::days(90);
-/// An authority outlives the hardware; whoever wants another one rotates it.
-const AUTHORITY_LIFE: Duration = Duration::days(3_650);
 /// Clocks differ, and a certificate must be good at once.
 const CLOCKS_DIFFER: Duration = Duration::days(1);
+/// DNS names and IP addresses in one certificate, which is sent in every handshake.
+const MAX_HOSTS: usize = 16;
 
 /// A point of P-256, not compressed: `4`, then both coordinates.
 const POINT_BYTES: usize = 65;
@@ -60,9 +67,8 @@ impl Signer {
     ///
     /// # Errors
     /// When the system gives no randomness.
-    pub fn found(cluster: ClusterId, generation: u32, now: OffsetDateTime) -> Result<Self, Error> {
-        let (key, mut params) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, params(cluster, generation));
-        (params.not_before, params.not_after) = (now - CLOCKS_DIFFER, now + AUTHORITY_LIFE);
+    pub fn found(cluster: ClusterId, generation: u32) -> Result<Self, Error> {
+        let (key, params) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, params(cluster, generation));
         let certificate = params.self_signed(&key)?.pem();
         Ok(Self { issuer: Issuer::new(params, key), certificate, between: String::new(), older: String::new() })
     }
@@ -71,10 +77,9 @@ impl Signer {
     ///
     /// # Errors
     /// When the system gives no randomness.
-    pub fn successor(&self, cluster: ClusterId, generation: u32, now: OffsetDateTime) -> Result<Self, Error> {
-        let next = Self::found(cluster, generation, now)?;
+    pub fn successor(&self, cluster: ClusterId, generation: u32) -> Result<Self, Error> {
+        let next = Self::found(cluster, generation)?;
         let mut params = params(cluster, generation);
-        (params.not_before, params.not_after) = (now - CLOCKS_DIFFER, now + AUTHORITY_LIFE);
         params.use_authority_key_identifier_extension = true;
         let vouched = params.signed_by(next.issuer.key(), &self.issuer)?.pem();
         Ok(Self { between: vouched, older: [&*self.certificate, &self.between, &self.older].concat(), ..next })
@@ -110,7 +115,7 @@ impl Signer {
     }
 
     /// Says whose key this is, as PEM. The certificates of all authorities follow, so that who trusts one of them, or
-    /// knows only its fingerprint, can verify.
+    /// knows only its fingerprint, can verify. Entries of `hosts` that are no DNS name or IP address are left out.
     ///
     /// # Errors
     /// None that a valid key and address can cause.
@@ -118,20 +123,60 @@ impl Signer {
         &self,
         key: &PublicKey,
         member: Member,
-        addresses: &[IpAddr],
+        hosts: &[String],
         now: OffsetDateTime,
     ) -> Result<String, Error> {
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, format!("pflex {} {}", member.part, member.id));
-        params.subject_alt_names = addresses.iter().copied().map(SanType::IpAddress).collect();
+        params.subject_alt_names = alternative_names(hosts);
         params.subject_alt_names.push(SanType::URI(Ia5String::try_from(member.to_string())?));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        (params.not_before, params.not_after) = (now - CLOCKS_DIFFER, now + CERTIFICATE_LIFE);
+        params.serial_number = Some(serial_number());
+        // A certificate that begins before 1970 cannot be verified at any time, and so could not be reissued.
+        params.not_before = (now - CLOCKS_DIFFER).max(OffsetDateTime::UNIX_EPOCH);
+        params.not_after = now + CERTIFICATE_LIFE;
         Ok(params.signed_by(key, &self.issuer)?.pem() + &self.certificate + &self.between + &self.older)
     }
+}
+
+/// Returns the contents of a certificate if one of `authorities` signed it, whether or not it is valid now. Both are PEM.
+pub fn verify_ignoring_time(certificate: &str, authorities: &str) -> Option<Leaf> {
+    let leaf = Leaf::from_pem(certificate.as_bytes())?;
+    let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities.as_bytes()).flatten());
+    let then = UnixTime::since_unix_epoch(std::time::Duration::from_millis(leaf.not_before_ms));
+    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    let parsed = ParsedCertificate::try_from(&der).ok()?;
+    verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], then, algorithms).ok().map(|()| leaf)
+}
+
+fn alternative_names(hosts: &[String]) -> Vec<SanType> {
+    let mut names = Vec::new();
+    for name in hosts.iter().filter_map(|host| alternative_name(host)) {
+        if names.len() < MAX_HOSTS && !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+/// `DnsName` refuses wildcards.
+fn alternative_name(host: &str) -> Option<SanType> {
+    let host = host.trim_start_matches('[').trim_end_matches([']', '.']);
+    if let Ok(ip) = host.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+        return (!ip.is_unspecified()).then_some(SanType::IpAddress(ip));
+    }
+    DnsName::try_from(host).ok()?;
+    Ia5String::try_from(host.to_ascii_lowercase()).ok().map(SanType::DnsName)
+}
+
+/// rcgen's default is a hash of the public key, which a renewal keeps. Firefox refuses a serial number that its issuer used before.
+fn serial_number() -> SerialNumber {
+    SerialNumber::from_slice(&rand::random::<[u8; 16]>())
 }
 
 /// What the certificates of one authority say of it. From these, and the key, it can be had again.
@@ -142,18 +187,15 @@ fn params(cluster: ClusterId, generation: u32) -> CertificateParams {
     // So that one generation can sign for the next.
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.serial_number = Some(serial_number());
+    // Trust in a CA ends when it is dropped. Dates would let a wrong clock at its creation, or a long outage, end the cluster.
+    (params.not_before, params.not_after) = (OffsetDateTime::UNIX_EPOCH, date_time_ymd(9999, 12, 31));
     params
 }
 
 #[cfg(test)]
 mod tests {
     use pflex_common::certificate::Part;
-    use rustls::{
-        RootCertStore,
-        client::verify_server_cert_signed_by_trust_anchor,
-        pki_types::{CertificateDer, UnixTime, pem::PemObject as _},
-        server::ParsedCertificate,
-    };
     use uuid::Uuid;
 
     use super::*;
@@ -174,13 +216,13 @@ mod tests {
     #[test]
     fn an_authority_that_was_kept_signs_as_the_new_one_did_and_another_does_not() {
         let (cluster, now) = (ClusterId(Uuid::from_u128(7)), OffsetDateTime::from_unix_timestamp(NOW).unwrap());
-        let new = Signer::found(cluster, 1, now).unwrap();
+        let new = Signer::found(cluster, 1).unwrap();
         let kept = Signer::of(cluster, 1, [new.certificate(), "", ""], &new.key()).unwrap();
-        let other = Signer::found(cluster, 1, now).unwrap();
+        let other = Signer::found(cluster, 1).unwrap();
         let key = PublicKey::of(KeyPair::generate().unwrap().public_key_raw()).unwrap();
         let member = Member { cluster, part: Part::Sds, id: 3 };
         for signer in [&new, &kept] {
-            let chain = signer.sign(&key, member, &["10.0.0.1".parse().unwrap()], now).unwrap();
+            let chain = signer.sign(&key, member, &["10.0.0.1".to_owned()], now).unwrap();
             verified(&chain, new.certificate(), 0).unwrap();
             assert!(verified(&chain, other.certificate(), 0).is_err());
             assert!(
@@ -194,9 +236,9 @@ mod tests {
     #[test]
     fn who_trusts_an_authority_believes_those_after_it_and_they_do_not_speak_for_it() {
         let (cluster, now) = (ClusterId(Uuid::from_u128(7)), OffsetDateTime::from_unix_timestamp(NOW).unwrap());
-        let first = Signer::found(cluster, 1, now).unwrap();
-        let second = first.successor(cluster, 2, now).unwrap();
-        let third = second.successor(cluster, 3, now).unwrap();
+        let first = Signer::found(cluster, 1).unwrap();
+        let second = first.successor(cluster, 2).unwrap();
+        let third = second.successor(cluster, 3).unwrap();
         let key = PublicKey::of(KeyPair::generate().unwrap().public_key_raw()).unwrap();
         let member = Member { cluster, part: Part::Mdm, id: 1 };
         let chain = |signer: &Signer| signer.sign(&key, member, &[], now).unwrap();
@@ -204,8 +246,58 @@ mod tests {
             verified(&chain(&third), trusted.certificate(), 0).unwrap();
         }
         assert!(verified(&chain(&first), third.certificate(), 0).is_err());
-        let stranger = Signer::found(cluster, 1, now).unwrap();
+        let stranger = Signer::found(cluster, 1).unwrap();
         assert!(verified(&chain(&third), stranger.certificate(), 0).is_err());
+    }
+
+    fn signed(signer: &Signer, key: &PublicKey, hosts: &[&str], at_seconds: i64) -> String {
+        let member = Member { cluster: ClusterId(Uuid::from_u128(7)), part: Part::Sds, id: 3 };
+        let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
+        signer.sign(key, member, &hosts, OffsetDateTime::from_unix_timestamp(at_seconds).unwrap()).unwrap()
+    }
+
+    fn signer_and_key() -> (Signer, PublicKey) {
+        let key = PublicKey::of(KeyPair::generate().unwrap().public_key_raw()).unwrap();
+        (Signer::found(ClusterId(Uuid::from_u128(7)), 1).unwrap(), key)
+    }
+
+    #[test]
+    fn a_certificate_carries_each_valid_host_once() {
+        let (signer, key) = signer_and_key();
+        let hosts = |given: &[&str]| Leaf::from_pem(signed(&signer, &key, given, NOW).as_bytes()).unwrap().hosts;
+        let given = ["Node1.test.", "node1.test", "10.0.0.1", "[fd00::1]", "0.0.0.0", "*.test", "a b", ""];
+        assert_eq!(hosts(&given), ["node1.test", "10.0.0.1", "fd00::1"]);
+        let many: Vec<String> = (0..100).map(|n| format!("node{n}")).collect();
+        assert_eq!(hosts(&many.iter().map(String::as_str).collect::<Vec<_>>()).len(), MAX_HOSTS);
+    }
+
+    #[test]
+    fn each_certificate_for_one_key_has_its_own_serial_number() {
+        let (signer, key) = signer_and_key();
+        // The serial number is the only field that can differ, and it ends within the first 32 bytes after the outer header.
+        let head =
+            || CertificateDer::from_pem_slice(signed(&signer, &key, &[], NOW).as_bytes()).unwrap()[4..36].to_vec();
+        assert_ne!(head(), head());
+    }
+
+    #[test]
+    fn a_rotated_ca_is_accepted_decades_later() {
+        const DAYS: u64 = 30 * 365;
+        let (first, key) = signer_and_key();
+        let second = first.successor(ClusterId(Uuid::from_u128(7)), 2).unwrap();
+        let chain = signed(&second, &key, &[], NOW + i64::try_from(DAYS * 86_400).unwrap());
+        verified(&chain, first.certificate(), DAYS).unwrap();
+    }
+
+    #[test]
+    fn ignoring_time_still_requires_a_trusted_signature() {
+        let ((signer, key), (other, _)) = (signer_and_key(), signer_and_key());
+        for signed_at in [0, NOW, 2 * NOW] {
+            let chain = signed(&signer, &key, &[], signed_at);
+            assert_eq!(verify_ignoring_time(&chain, signer.certificate()).unwrap().public_key, key.0);
+            assert_eq!(verify_ignoring_time(&chain, other.certificate()), None);
+        }
+        assert_eq!(verify_ignoring_time("no certificate", signer.certificate()), None);
     }
 
     #[test]

@@ -2,6 +2,9 @@
 //!
 //! `pflex_`, the number under which the cluster knows the token, and 32 random bytes, both in hexadecimal. The cluster keeps
 //! only a hash of the random part, so that nobody who reads its state can say the token.
+//!
+//! The last 10 bytes of a token that expires are a marker and its lifetime instead ([`with_lifetime`]). The hash covers them, so
+//! the holder cannot change them, and the state needs no field for them.
 
 use std::{fmt, str::FromStr};
 
@@ -14,6 +17,12 @@ const SCHEME: &str = "Bearer ";
 const PREFIX: &str = "pflex_";
 const ID_DIGITS: usize = 16;
 const SECRET_BYTES: usize = 32;
+/// Marks a secret that ends in a lifetime. The 22 bytes before it stay random.
+const LIFETIME_MARKER: &[u8] = b"ttl1";
+const MARKER_AT: usize = 22;
+const LIFETIME_AT: usize = MARKER_AT + LIFETIME_MARKER.len();
+/// What fits into six bytes: some 8,900 years.
+const MAX_LIFETIME_MS: u64 = (1 << 48) - 1;
 
 /// A token; never printed by `{:?}` (I7).
 #[derive(Clone, PartialEq, Eq)]
@@ -43,6 +52,12 @@ impl Bearer {
         hash(&self.secret)
     }
 
+    /// The lifetime that [`with_lifetime`] put into it. Trust it only after the hash has matched.
+    pub fn lifetime_ms(&self) -> Option<u64> {
+        let bytes = self.secret[MARKER_AT..].strip_prefix(LIFETIME_MARKER)?;
+        Some(bytes.iter().fold(0, |ms, byte| (ms << 8) | u64::from(*byte)))
+    }
+
     /// The value of the metadata.
     pub fn header(&self) -> String {
         format!("{SCHEME}{self}")
@@ -56,6 +71,13 @@ impl Bearer {
         let (scheme, token) = value.split_at_checked(SCHEME.len()).ok_or(ParseBearerError)?;
         if scheme.eq_ignore_ascii_case(SCHEME) { token.trim().parse() } else { Err(ParseBearerError) }
     }
+}
+
+/// Makes a random secret one that expires `lifetime_ms` of wall-clock time after its credential was created.
+pub fn with_lifetime(mut secret: [u8; SECRET_BYTES], lifetime_ms: u64) -> [u8; SECRET_BYTES] {
+    secret[MARKER_AT..LIFETIME_AT].copy_from_slice(LIFETIME_MARKER);
+    secret[LIFETIME_AT..].copy_from_slice(&lifetime_ms.min(MAX_LIFETIME_MS).to_be_bytes()[2..]);
+    secret
 }
 
 /// What is kept of the random part of a token.
@@ -119,6 +141,15 @@ mod tests {
             prop_assert_eq!(text.parse::<Bearer>(), Err(ParseBearerError));
             prop_assert!(Bearer::from_header(&text).is_err());
         }
+    }
+
+    #[test]
+    fn the_lifetime_of_a_token_is_covered_by_its_hash() {
+        let token = |ms| Bearer::new(7, with_lifetime([9; 32], ms));
+        assert_eq!(token(3_600_000).lifetime_ms(), Some(3_600_000));
+        assert_eq!(token(u64::MAX).lifetime_ms(), Some(MAX_LIFETIME_MS));
+        assert_ne!(token(1).hash(), token(2).hash());
+        assert_eq!(Bearer::new(7, [9; 32]).lifetime_ms(), None);
     }
 
     #[test]

@@ -87,7 +87,15 @@ pub enum Need {
 const TABLE: &[(Need, &[&str])] = &[
     (
         Need::Nothing,
-        &["Users/Login", "Users/Refresh", "Users/Logout", "Users/WhoAmI", "Cluster/Identify", "Joining/Join"],
+        &[
+            "Users/Login",
+            "Users/Refresh",
+            "Users/Logout",
+            "Users/WhoAmI",
+            "Cluster/Identify",
+            "Joining/Join",
+            "Joining/Reissue",
+        ],
     ),
     (Need::Component, &["Discovery/Register", "Liveness/Report", "Liveness/Leave", "Joining/Renew", "Joining/Follow"]),
     (

@@ -105,7 +105,7 @@ pub(super) fn settle(
         let invitation = crate::text_file::secret(invitation)?.parse::<Invitation>();
         let invitation = invitation.map_err(|why| Failure::new(Exit::Usage, format!("--join: {why}")))?;
         let joining = Joining { part, dir: &dir, invitation: &invitation };
-        let (reply, certificates) = joining.join()?;
+        let (reply, certificates) = joining.join(join.address.as_deref())?;
         let host = match &join.address {
             Some(host) if host.parse::<std::net::Ipv6Addr>().is_ok() => format!("[{host}]"),
             Some(host) => host.clone(),
@@ -132,10 +132,13 @@ struct Joining<'a> {
 
 impl Joining<'_> {
     /// Shows the token. An interrupted run left its key, with which the same token is good again.
-    fn join(&self) -> Result<(JoinReply, Certificates), Failure> {
+    fn join(&self, address: Option<&str>) -> Result<(JoinReply, Certificates), Failure> {
         make_private(self.dir)?;
         let certificates = Certificates::in_data_dir(self.dir);
         let key = certificates.own_key()?;
+        if let Some(host) = address {
+            certificates.save_host(host)?;
+        }
         let store = (self.part == Part::Mdm).then(|| store_of(&key));
         let request = JoinRequest {
             token: self.invitation.token.secret.to_string(),
@@ -143,6 +146,7 @@ impl Joining<'_> {
             name: String::new(),
             public_key: key.public_key_raw().to_vec(),
             store: store.map(|store| store.as_bytes().to_vec()).unwrap_or_default(),
+            hosts: certificates.hosts(),
         };
         identity::pin(self.invitation.token.authority);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -258,7 +262,8 @@ fn refused(part: Part, error: &MdmError) -> Failure {
     let what = format!("join as {part}: {error}");
     match error {
         MdmError::Refused(status) => Failure::status(format!("join as {part}"), (**status).clone()),
-        // Why nobody answered is worth more than that: another authority, say.
+        MdmError::NoLeader { .. } if error.certificate_problem().is_some() => Failure::new(Exit::Unreachable, what),
+        // Why nobody answered is worth more than that.
         MdmError::NoLeader { last: Some(last), .. } => {
             Failure::new(Exit::Unreachable, format!("{what}: {}", last.message()))
         }

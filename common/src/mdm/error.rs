@@ -1,15 +1,17 @@
 //! What a caller of the MDM can be told.
 
-use std::time::Duration;
+use std::{error::Error as _, time::Duration};
 
 use pflex_proto::status::{self, Reason};
 use tonic::Status;
 
+use crate::net::CertificateProblem;
+
 /// Why a call has no answer.
 #[derive(Debug, thiserror::Error)]
 pub enum MdmError {
-    /// No member answered as leader in time. Nothing was executed.
-    #[error("no MDM leader among {members} after {waited:.1?}; check that a majority of the MDMs runs")]
+    /// No member answered as leader in time, possibly for a [certificate problem](Self::certificate_problem). Nothing was executed.
+    #[error("{}", no_leader(members, *waited, last.as_deref()))]
     NoLeader {
         /// Who was asked.
         members: String,
@@ -34,6 +36,14 @@ pub enum MdmError {
 }
 
 impl MdmError {
+    /// The certificate problem that kept the call from reaching the leader, if that was the cause.
+    pub fn certificate_problem(&self) -> Option<&CertificateProblem> {
+        match self {
+            Self::NoLeader { last, .. } => certificate_problem(last.as_deref()?),
+            Self::Unknown { .. } | Self::Refused(_) => None,
+        }
+    }
+
     /// The machine-readable reason of a definite answer.
     pub fn reason(&self) -> Option<Reason> {
         match self {
@@ -48,5 +58,16 @@ impl MdmError {
             Self::Refused(status) => Some(status.code()),
             Self::NoLeader { .. } | Self::Unknown { .. } => None,
         }
+    }
+}
+
+fn certificate_problem(status: &Status) -> Option<&CertificateProblem> {
+    status.source()?.downcast_ref()
+}
+
+fn no_leader(members: &str, waited: Duration, last: Option<&Status>) -> String {
+    match last.and_then(certificate_problem) {
+        Some(problem) => problem.to_string(),
+        None => format!("no MDM leader among {members} after {waited:.1?}; check that a majority of the MDMs runs"),
     }
 }

@@ -19,9 +19,10 @@ use rustls::{ClientConfig, ServerConfig, crypto::CryptoProvider, sign::Certified
 use tokio_rustls::TlsAcceptor;
 use tonic::transport::{self, Channel};
 
-use super::{Endpoint, Expected, plain, secured::Connector, trust::Trust};
+use super::{Endpoint, Expected, certificate_problem::Observed, plain, secured::Connector, trust::Trust};
 use crate::{
-    certificate::{Member, Part},
+    certificate::{Leaf, Member, Part},
+    clock::wall_ms,
     tls::{self, TlsError},
 };
 
@@ -91,11 +92,15 @@ struct Identity {
     acceptor: Option<TlsAcceptor>,
     /// Uses TLS inside the host, too.
     everywhere: bool,
+    /// Where the process's own certificate is; `None` for a process that does not listen.
+    dir: Option<Arc<Path>>,
 }
 
 tokio::task_local! {
     /// Set while this task wants to be known by its certificate.
     static SHOWING: ();
+    /// Set while this task connects without its certificate.
+    static ANONYMOUS: ();
 }
 
 static IDENTITY: RwLock<Option<Identity>> = RwLock::new(None);
@@ -127,7 +132,7 @@ pub fn encryption() -> Option<Encryption> {
 pub fn assume(dir: &Path, encryption: Encryption) -> Result<(), TlsError> {
     let trust = Arc::new(Trust::new(Some(tls::certified_key(dir)?), tls::authority(dir)?)?);
     let acceptor = acceptor_of(&trust).map_err(|source| TlsError::Pair { dir: dir.to_owned(), source })?;
-    take(Identity { encryption, trust, acceptor: Some(acceptor), everywhere: false });
+    take(Identity { encryption, trust, acceptor: Some(acceptor), everywhere: false, dir: Some(dir.into()) });
     Ok(())
 }
 
@@ -147,9 +152,12 @@ pub fn trust(dir: &Path) -> Result<(), TlsError> {
 pub fn trust_for(dir: &Path, encryption: Encryption) -> Result<(), TlsError> {
     let is_mdm =
         |key: &CertifiedKey| key.cert.first().and_then(Member::of).is_some_and(|member| member.part == Part::Mdm);
-    let key = tls::certified_key(dir).ok().filter(is_mdm);
+    // An expired certificate of a stopped MDM would fail every handshake, even for a user who is logged in.
+    let leaf = std::fs::read(dir.join(tls::SERVER_CERTIFICATE)).ok().and_then(|chain| Leaf::from_pem(&chain));
+    let is_valid = leaf.is_some_and(|leaf| leaf.is_valid_at(wall_ms()));
+    let key = tls::certified_key(dir).ok().filter(|key| is_valid && is_mdm(key));
     let trust = Arc::new(Trust::new(key, tls::authority(dir)?)?);
-    take(Identity { encryption, trust, acceptor: None, everywhere: false });
+    take(Identity { encryption, trust, acceptor: None, everywhere: false, dir: None });
     Ok(())
 }
 
@@ -157,7 +165,7 @@ pub fn trust_for(dir: &Path, encryption: Encryption) -> Result<(), TlsError> {
 /// about to join, and knows nothing else of its cluster.
 pub fn pin(authority: Fingerprint) {
     let trust = Arc::new(Trust::pinned(authority));
-    take(Identity { encryption: Encryption::Require, trust, acceptor: None, everywhere: true });
+    take(Identity { encryption: Encryption::Require, trust, acceptor: None, everywhere: true, dir: None });
 }
 
 /// From now on the process shows and trusts what is in the files now. Connections that are there stay.
@@ -188,6 +196,11 @@ pub fn is_required() -> bool {
 /// Whom this process's certificate names; none: it has none, or one that somebody brought.
 pub fn own() -> Option<Member> {
     current()?.trust.own()
+}
+
+/// The directory with the certificate that this process presents on its ports.
+pub fn directory() -> Option<Arc<Path>> {
+    current()?.dir
 }
 
 /// The authorities whose certificates this process shows beside its own. Who knows one of them believes it.
@@ -231,16 +244,26 @@ pub async fn showing<T>(work: impl Future<Output = T>) -> T {
     SHOWING.scope((), work).await
 }
 
+/// Runs `work`, whose new channels use TLS without a client certificate: an expired one would fail the handshake.
+pub async fn anonymously<T>(work: impl Future<Output = T>) -> T {
+    ANONYMOUS.scope((), work).await
+}
+
 /// A gRPC channel that connects at first use and again after each loss. Each time with TLS if this process uses it by then and the
 /// other end is on another host, or the task that makes the channel is [`showing`] who it is.
 pub fn connect_lazy(endpoint: &transport::Endpoint, address: &Endpoint, expected: Expected) -> Channel {
     let (is_showing, is_apart) = (SHOWING.try_with(|()| ()).is_ok(), !address.is_local());
+    let is_anonymous = ANONYMOUS.try_with(|()| ()).is_ok();
     let way = move || {
         let identity = current()?;
+        if is_anonymous {
+            return Some(secured(&Arc::new(identity.trust.without_certificate()), expected));
+        }
         let uses = identity.everywhere || (is_apart && identity.encryption >= Encryption::Use);
         (uses || (is_showing && identity.trust.own().is_some())).then(|| secured(&identity.trust, expected))
     };
-    endpoint.connect_with_connector_lazy(Connector::new(address.clone(), way))
+    let connector = Connector::new(address.clone(), way);
+    endpoint.connect_with_connector_lazy(Observed { connector, address: address.clone() })
 }
 
 /// How to speak to any process of the cluster at this address; none: in plain text.

@@ -3,6 +3,7 @@
 //! Between hosts, all speak TLS once the process has assumed an [`identity`].
 
 mod announced;
+mod certificate_problem;
 pub mod data;
 mod endpoint;
 mod guard;
@@ -16,6 +17,7 @@ mod secured;
 mod trust;
 
 pub use announced::{Port, Written, ports};
+pub use certificate_problem::CertificateProblem;
 pub use endpoint::{ConnectError, Endpoint, ParseEndpointError, connect_data, tune_data};
 pub use guard::{ConnectionLimits, Guarded, Incoming};
 pub use listen::{ListenError, incoming, incoming_within, listen};

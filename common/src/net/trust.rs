@@ -144,6 +144,11 @@ impl Trust {
         Ok(())
     }
 
+    /// A copy that trusts the same CAs and presents no certificate.
+    pub(super) fn without_certificate(&self) -> Self {
+        Self { provider: Arc::clone(&self.provider), held: RwLock::new(Held { key: None, ..self.held() }) }
+    }
+
     pub(super) fn shows(&self) -> Option<Arc<CertifiedKey>> {
         self.held().key
     }

@@ -21,7 +21,7 @@ use tonic::{
     codegen::http::{Extensions, HeaderMap},
 };
 
-use super::Api;
+use super::{Api, joining::removed, users::is_past};
 use crate::state::{
     BearerFlaw, Known, State,
     model::{CredentialId, TokenHash, UserId},
@@ -174,6 +174,10 @@ impl Api {
             (_, None) => {
                 let what = "this cluster takes requests only of callers that it knows: log in with `pflex login`, set \
                             PFLEX_TOKEN to a key, or call on a member's host as the user who runs it";
+                let what = match peer.and_then(Peer::member) {
+                    Some(member) => format!("the certificate is revoked: {}", removed(member)),
+                    None => what.to_owned(),
+                };
                 Err(self.refuse(&caller.from, status::status(Reason::NotLoggedIn, what)))
             }
             (need, Some(role)) => {
@@ -211,11 +215,19 @@ impl Api {
         let bearer = Bearer::from_header(header).map_err(|error| wrong(&error.to_string()))?;
         let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
         match self.look(|state| state.known(id, hash, now)) {
-            Ok(known) => Ok(known),
+            Ok(known) if !self.has_expired_by_wall_clock(&bearer) => Ok(known),
+            // Only the leader's clock counts: it dated the token.
+            Ok(_) if self.leading().is_err() => Err(self.not_leader()),
+            Ok(_) => Err(wrong(flaw_words(BearerFlaw::Expired))),
             // This member may be behind.
             Err(BearerFlaw::Unknown) if self.leading().is_err() => Err(self.not_leader()),
             Err(flaw) => Err(wrong(flaw_words(flaw))),
         }
+    }
+
+    /// For a token whose hash has matched.
+    pub(super) fn has_expired_by_wall_clock(&self, bearer: &Bearer) -> bool {
+        is_past(self.look(|state| state.credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
     }
 
     /// Notes somebody who did not get as far as a request.

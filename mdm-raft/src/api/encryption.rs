@@ -109,7 +109,7 @@ impl Api {
                 Some(match process {
                     Process::Member(part, id) => {
                         let member = Member { cluster: self.cluster(), part, id };
-                        self.certificates(&self.signer()?, &key, member, address)?
+                        self.certificates(&self.signer()?, &key, member, Vec::new(), address)?
                     }
                     // It listens to nobody but browsers, and shows others nothing.
                     Process::Console(_) => pb::Certificates { authorities: self.trusted(), ..Default::default() },

@@ -21,13 +21,13 @@ use super::{
     Api,
     access::{Caller, Who},
     error,
-    users::{left, made},
+    users::{is_past, left_by_both_clocks, made},
 };
 use crate::{
-    authority::{CERTIFICATE_LIFE, PublicKey, Signer},
+    authority::{CERTIFICATE_LIFE, PublicKey, Signer, verify_ignoring_time},
     command::{Answer, Body, proto},
     state::{
-        Joiner, State,
+        JoinFlaw, Joiner, State,
         model::{JoinTokenId, TokenHash},
     },
 };
@@ -42,7 +42,7 @@ impl Joining for Api {
         if request.kind() == ComponentKind::Mgmt {
             self.read(false, servers_know_consoles).await?.1?;
         }
-        let secret = self.repeatable(request.request, "join token")?;
+        let secret = bearer::with_lifetime(self.repeatable(request.request, "join token")?, request.valid_ms);
         // Both enums number the kinds alike; the state refuses what cannot join.
         let body = Body::CreateJoinToken(proto::CreateJoinToken {
             part: request.kind,
@@ -78,7 +78,7 @@ impl Joining for Api {
                 name: token.name.clone(),
                 domain: token.domain.clone(),
                 fault_set: token.fault_set.clone(),
-                valid_ms: left(token.until, now),
+                valid_ms: left_by_both_clocks(token.until, now, state.join_token_wall_expiry(token, None)),
                 created_at_ms: token.made_at_ms,
                 used_by: token.used.as_ref().map_or_else(String::new, |used| state.part_word(token.part, used.id)),
             });
@@ -112,7 +112,11 @@ impl Joining for Api {
         let token = (JoinTokenId(secret.id()), TokenHash(secret.hash()));
         let joiner = Joiner { token, part, public_key: &request.public_key };
         let now = self.log_time();
-        self.look(|state| state.lets_join(joiner, now).map(drop)).map_err(|flaw| {
+        let check = |state: &State| {
+            let expiry = state.join_token_wall_expiry(state.lets_join(joiner, now)?, secret.lifetime_ms());
+            if is_past(expiry) { Err(JoinFlaw::Expired) } else { Ok(()) }
+        };
+        self.look(check).map_err(|flaw| {
             refused(format!("{flaw}; make another with `pflex cluster join-token create --role {part}`"))
         })?;
         // Nothing may fail once the token is used up.
@@ -145,7 +149,7 @@ impl Joining for Api {
         let gone =
             || status::status(Reason::NotFound, format!("{part} #{}: it was removed since it joined", joined.id));
         Ok(Response::new(pb::JoinReply {
-            certificates: Some(self.certificates(&signer, &key, member, address)?),
+            certificates: Some(self.certificates(&signer, &key, member, request.hosts, address)?),
             cluster_id: self.cluster().as_bytes().to_vec(),
             id: joined.id,
             name: name.ok_or_else(gone)?,
@@ -168,8 +172,36 @@ impl Joining for Api {
             return Err(self.refuse(&Caller::of_request().from, status::status(Reason::NotAllowed, what)));
         }
         let invalid = || status::status(Reason::Invalid, "the public key is no point of P-256");
-        let key = PublicKey::of(&request.into_inner().public_key).ok_or_else(invalid)?;
-        self.certificates(&self.signer()?, &key, member, address).map(Response::new)
+        let request = request.into_inner();
+        let key = PublicKey::of(&request.public_key).ok_or_else(invalid)?;
+        self.certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
+    }
+
+    async fn reissue(&self, request: Request<pb::ReissueRequest>) -> Result<Response<pb::Certificates>, Status> {
+        let address = request.extensions().get::<Peer>().and_then(Peer::address);
+        let pb::ReissueRequest { certificate, hosts } = request.into_inner();
+        // Linearizable, so that a removal or a dropped CA counts from the moment that it was acknowledged.
+        self.read(false, |_| ()).await?;
+        let refused = |why: String| {
+            let what = format!("the certificate cannot be reissued: {why}");
+            self.refuse(&Caller::of_request().from, status::status(Reason::NotAllowed, what))
+        };
+        let certify = "get a new one with `pflex cluster certify`";
+        let verified = verify_ignoring_time(&certificate, &self.trusted()).and_then(|leaf| {
+            let member = leaf.member.filter(|member| member.cluster == self.cluster())?;
+            Some((member, PublicKey::of(&leaf.public_key)?, leaf.public_key))
+        });
+        let untrusted = || refused(format!("it is not from a CA that the cluster trusts; {certify}"));
+        let (member, key, raw_key) = verified.ok_or_else(untrusted)?;
+        let Some(name) = self.look(|state| state.part_name(member.part, member.id)) else {
+            return Err(refused(removed(&member)));
+        };
+        if self.look(|state| state.is_replaced_key(member, &raw_key)) {
+            return Err(refused(format!("{name} has joined with another key since; if this is {name}, {certify}")));
+        }
+        let certificates = self.certificates(&self.signer()?, &key, member, hosts, address)?;
+        tracing::info!(from = Caller::of_request().from, "reissued the certificate of {} {name}", member.part);
+        Ok(Response::new(certificates))
     }
 
     async fn authorities(
@@ -207,8 +239,8 @@ impl Joining for Api {
         let generation = newest.saturating_add(1);
         // After a restore there is none that could vouch for it.
         let signer = match self.signer() {
-            Ok(signer) => signer.successor(self.cluster(), generation, now()),
-            Err(_) => Signer::found(self.cluster(), generation, now()),
+            Ok(signer) => signer.successor(self.cluster(), generation),
+            Err(_) => Signer::found(self.cluster(), generation),
         };
         let signer = signer.map_err(|error| failed(&error))?;
         let (certificate, between) = (signer.certificate().to_owned(), signer.between().to_owned());
@@ -280,7 +312,7 @@ impl Api {
         }
     }
 
-    pub(super) fn signer(&self) -> Result<Signer, Status> {
+    pub(crate) fn signer(&self) -> Result<Signer, Status> {
         let signs = |state: &State| {
             let (newest, key) = state.signs()?;
             let older =
@@ -295,22 +327,28 @@ impl Api {
         Signer::of(self.cluster(), newest.generation.0, certificates, &key).map_err(|error| failed(&error))
     }
 
-    /// The address from which the process calls is the only one that is surely its own.
+    /// The certificate names the `hosts` that the process asks for, those that it registered, and the address that it calls from.
     pub(super) fn certificates(
         &self,
         signer: &Signer,
         key: &PublicKey,
         member: Member,
+        mut hosts: Vec<String>,
         address: Option<IpAddr>,
     ) -> Result<pb::Certificates, Status> {
-        let addresses: Vec<IpAddr> = address.into_iter().collect();
-        let chain = signer.sign(key, member, &addresses, now()).map_err(|error| failed(&error))?;
+        hosts.extend(self.look(|state| state.registered_hosts(member)));
+        if member.part == Part::Mgmt {
+            // Where a console listens by default, and where a reverse proxy reaches it.
+            hosts.extend(["localhost", "127.0.0.1"].map(str::to_owned));
+        }
+        hosts.extend(address.map(|address| address.to_string()));
+        let chain = signer.sign(key, member, &hosts, now()).map_err(|error| failed(&error))?;
         let valid_ms = u64::try_from(CERTIFICATE_LIFE.whole_milliseconds()).unwrap_or_default();
         Ok(pb::Certificates { chain, authorities: self.trusted(), valid_ms })
     }
 
     /// The certificates of those whom the cluster's processes trust.
-    pub(super) fn trusted(&self) -> String {
+    pub(crate) fn trusted(&self) -> String {
         self.look(|state| state.authorities().map(|one| one.certificate.as_str()).collect())
     }
 
@@ -339,6 +377,14 @@ fn servers_know_consoles(state: &State) -> Result<(), Status> {
             format!("sds {} runs a build that does not know certificates of consoles; upgrade it first", sds.name);
         Err(status::status(Reason::Precondition, what))
     })
+}
+
+/// Why the certificate of a member that is gone is refused, and the remedy.
+pub(super) fn removed(member: &Member) -> String {
+    format!(
+        "{} #{} was removed from the cluster; to bring it back, join with a token from `pflex cluster join-token create`",
+        member.part, member.id
+    )
 }
 
 fn now() -> OffsetDateTime {

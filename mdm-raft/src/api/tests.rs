@@ -1,7 +1,8 @@
 //! Callers that are known by a certificate, at the gate and at the services behind it.
 
 use pflex_common::{
-    certificate::{Member, Part},
+    certificate::{Leaf, Member, Part},
+    clock::wall_ms,
     net::Peer,
     shutdown::Shutdown,
 };
@@ -10,9 +11,9 @@ use pflex_proto::{
     ids::{ClusterId, MdmId, StoreUuid},
     pb::{
         Addresses, Beat, ComponentKind, CreateLoginCodeRequest, EncryptRequest, Encryption, EncryptionWish,
-        FollowRequest, HealthReport, JoinRequest, LoginRequest, ReportGroupsRequest, joining_server::Joining as _,
-        liveness_client::LivenessClient, liveness_server::LivenessServer, recovery_server::Recovery as _,
-        users_server::Users as _,
+        FollowRequest, HealthReport, JoinRequest, ListJoinTokensRequest, ListKeysRequest, LoginRequest, RefreshRequest,
+        ReissueRequest, ReportGroupsRequest, joining_server::Joining as _, liveness_client::LivenessClient,
+        liveness_server::LivenessServer, recovery_server::Recovery as _, users_server::Users as _,
     },
     status::{self, Reason},
 };
@@ -35,6 +36,7 @@ use crate::{
 };
 
 const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(0xc105));
+const HOUR_MS: u64 = 3_600_000;
 const ADD_NODE: &str = "/pflex.v1.Cluster/AddNode";
 
 /// The one member of a secured cluster, and who signs for it.
@@ -58,7 +60,7 @@ impl Secured {
         };
         group.bootstrap([(identity.node, node)].into()).await.unwrap();
         group.leader().wait_for(|view| view.leading).await.unwrap();
-        let (signer, shutdown) = (Signer::found(CLUSTER, 1, now()).unwrap(), Shutdown::new());
+        let (signer, shutdown) = (Signer::found(CLUSTER, 1).unwrap(), Shutdown::new());
         let feed = MapFeed::start(group.clone(), shutdown.clone());
         let about = (CLUSTER, Addresses::default());
         let api = Api::new(about, group, feed, Liveness::default(), Limits::default(), shutdown);
@@ -78,8 +80,29 @@ impl Secured {
     }
 
     async fn does(&self, body: Body) {
-        let outcome = self.api.group().propose(Command::internal(0, body)).await.unwrap();
+        self.did(0, body).await;
+    }
+
+    /// Applies a command as if the cluster had been off for `ago_ms` since; returns its revision.
+    async fn did(&self, ago_ms: u64, body: Body) -> u64 {
+        let outcome = self.api.group().propose(Command::internal(wall_ms() - ago_ms, body)).await.unwrap();
         assert_eq!(outcome.error(), None);
+        outcome.revision
+    }
+
+    /// A request to join as `sdc1` with a one-hour token that was created `ago_ms` ago.
+    async fn join_request(&self, ago_ms: u64, secret: [u8; 32], public_key: &[u8]) -> JoinRequest {
+        let (part, hash) = (proto::Part::Sdc.into(), bearer::hash(&secret).to_vec());
+        let create =
+            proto::CreateJoinToken { part, hash, name: "sdc1".into(), valid_ms: HOUR_MS, ..Default::default() };
+        let token = Bearer::new(self.did(ago_ms, Body::CreateJoinToken(create)).await, secret).to_string();
+        JoinRequest { token, kind: ComponentKind::Sdc.into(), public_key: public_key.to_vec(), ..Default::default() }
+    }
+
+    fn admits_token(&self, token: &Bearer) -> Result<Caller, Status> {
+        let mut headers = HeaderMap::new();
+        headers.insert(bearer::AUTHORIZATION, token.header().parse().unwrap());
+        self.api.admit("/pflex.v1.Admin/ListVolumes", &headers, &Extensions::new())
     }
 
     /// The other end of a connection that shows a certificate for this process.
@@ -164,6 +187,7 @@ async fn mdms_that_join_at_the_same_moment_get_a_number_each() {
             name: String::new(),
             public_key: public_key(),
             store: secret[..16].to_vec(),
+            hosts: Vec::new(),
         }
     };
     let requests = [joins([1; 32]).await, joins([2; 32]).await, joins([3; 32]).await]
@@ -257,4 +281,92 @@ async fn a_client_gains_no_guesses_by_sending_them_together_or_by_naming_other_a
     assert_ne!(put_off.count(), 0, "all {GUESSES} guesses were judged");
     let names_addresses = [Part::Sds, Part::Sdc, Part::Mgmt].map(|part| cluster.peer(part, 1).may_be_a_console());
     assert_eq!(names_addresses, [false, false, true]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_current_member() {
+    let (cluster, key) = (Secured::start().await, public_key());
+    let expired = |signer: &Signer, part, id| {
+        let member = Member { cluster: CLUSTER, part, id };
+        signer.sign(&PublicKey::of(&key).unwrap(), member, &[], OffsetDateTime::UNIX_EPOCH).unwrap()
+    };
+    let reissue = async |certificate| {
+        let request = ReissueRequest { certificate, hosts: vec!["node1.test".into()] };
+        let given = cluster.api.reissue(Request::new(request)).await?.into_inner();
+        Ok::<_, Status>(Leaf::from_pem(given.chain.as_bytes()).unwrap())
+    };
+    let is_refused = async |certificate, why: &str| {
+        let refusal = reissue(certificate).await.unwrap_err();
+        assert!(status::reason(&refusal) == Some(Reason::NotAllowed) && refusal.message().contains(why), "{refusal}");
+    };
+    cluster.api.join(Request::new(cluster.join_request(0, [1; 32], &key).await)).await.unwrap();
+    let leaf = reissue(expired(&cluster.signer, Part::Sdc, 1)).await.unwrap();
+    assert!(leaf.is_valid_at(wall_ms()));
+    assert_eq!(leaf.member, Some(Member { cluster: CLUSTER, part: Part::Sdc, id: 1 }));
+    assert_eq!((&leaf.public_key, leaf.hosts), (&key, vec!["node1.test".to_owned()]));
+
+    is_refused(expired(&Signer::found(CLUSTER, 1).unwrap(), Part::Sdc, 1), "not from a CA").await;
+    cluster.record_mdm3(true).await;
+    for (part, id) in [(Part::Mdm, 3), (Part::Sds, 1), (Part::Sdc, 2), (Part::Mgmt, 1)] {
+        is_refused(expired(&cluster.signer, part, id), "was removed").await;
+    }
+    cluster.api.join(Request::new(cluster.join_request(0, [2; 32], &public_key()).await)).await.unwrap();
+    is_refused(expired(&cluster.signer, Part::Sdc, 1), "another key").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn join_tokens_expire_while_the_cluster_is_off() {
+    let cluster = Secured::start().await;
+    // As release 0.3.0 makes them, and with a lifetime.
+    for secret in [[1; 32], bearer::with_lifetime([2; 32], HOUR_MS)] {
+        let late = cluster.join_request(2 * HOUR_MS, secret, &public_key()).await;
+        let refusal = cluster.api.join(Request::new(late)).await.unwrap_err();
+        assert!(refusal.message().contains("time of this token is over"), "{refusal}");
+    }
+    let in_time = cluster.join_request(HOUR_MS / 2, [3; 32], &public_key()).await;
+    cluster.api.join(Request::new(in_time)).await.unwrap();
+    let listed = cluster.api.list_tokens(Request::new(ListJoinTokensRequest { stale: false })).await.unwrap();
+    let left: Vec<u64> = listed.into_inner().tokens.iter().map(|token| token.valid_ms).collect();
+    assert!(matches!(left[..], [0, 0, ms] if (1..=HOUR_MS / 2).contains(&ms)), "{left:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_expire_while_the_cluster_is_off() {
+    let cluster = Secured::start().await;
+    for (name, secret, valid_ms, is_valid) in [
+        ("expired", bearer::with_lifetime([1; 32], HOUR_MS), HOUR_MS, false),
+        ("expired-without-lifetime", [2; 32], HOUR_MS, false),
+        ("longer", bearer::with_lifetime([3; 32], 3 * HOUR_MS), 3 * HOUR_MS, true),
+        ("unlimited", [4; 32], 0, true),
+    ] {
+        let (role, hash) = (proto::Role::Admin.into(), bearer::hash(&secret).to_vec());
+        let create = proto::CreateKey { name: name.into(), role, user_id: 0, hash, valid_ms };
+        let key = Bearer::new(cluster.did(2 * HOUR_MS, Body::CreateKey(create)).await, secret);
+        assert_eq!(cluster.admits_token(&key).is_ok(), is_valid, "{name}");
+    }
+    let listed = cluster.api.list_keys(Request::new(ListKeysRequest { stale: false })).await.unwrap();
+    let names: Vec<String> = listed.into_inner().keys.into_iter().map(|key| key.name).collect();
+    assert_eq!(names, ["longer", "unlimited"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
+    let cluster = Secured::start().await;
+    let (access, refresh) = (bearer::with_lifetime([1; 32], crate::state::limits::ACCESS_MS), [2; 32]);
+    for (off_hours, continues) in [(11, true), (13, false)] {
+        let (access_hash, refresh_hash) = (bearer::hash(&access).to_vec(), bearer::hash(&refresh).to_vec());
+        let open = proto::OpenLogin { access_hash, refresh_hash, from: "test".into(), ..Default::default() };
+        let id = cluster.did(off_hours * HOUR_MS, Body::OpenLogin(open)).await;
+        cluster.admits_token(&Bearer::new(id, access)).unwrap_err();
+        let request = RefreshRequest { refresh_token: Bearer::new(id, refresh).to_string() };
+        let refreshed = cluster.api.refresh(Request::new(request)).await;
+        assert_eq!(refreshed.is_ok(), continues, "after {off_hours} h");
+        if let Ok(reply) = refreshed {
+            cluster.admits_token(&reply.into_inner().access_token.parse().unwrap()).unwrap();
+        }
+    }
+    let create = proto::CreateLoginCode { user_id: 0, hash: bearer::hash(&[3; 32]).to_vec() };
+    let code = Bearer::new(cluster.did(HOUR_MS, Body::CreateLoginCode(create)).await, [3; 32]).to_string();
+    let refusal = cluster.api.login(Request::new(LoginRequest { code, ..Default::default() })).await.unwrap_err();
+    assert!(refusal.message().contains("time of this token is over"), "{refusal}");
 }

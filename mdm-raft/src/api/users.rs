@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
-use pflex_common::net::{Peer, identity};
+use pflex_common::{
+    clock::wall_ms,
+    net::{Peer, identity},
+};
 use pflex_proto::{
     bearer::{self, Bearer},
     ids::{LogTime, Revision},
@@ -21,7 +24,7 @@ use super::{
 use crate::{
     command::{Answer, Body, proto},
     state::{
-        Known,
+        BearerFlaw, Known, State,
         limits::{ACCESS_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS},
         model::{Credential, CredentialId, CredentialKind, TokenHash, User, UserId},
     },
@@ -59,7 +62,7 @@ impl Users for Api {
             let code_id = invited.credential.0;
             ((invited.name, invited.role, invited.user), code_id)
         };
-        let (access, refresh) = (rand::random::<[u8; 32]>(), rand::random::<[u8; 32]>());
+        let (access, refresh) = (bearer::with_lifetime(rand::random(), ACCESS_MS), rand::random::<[u8; 32]>());
         let (name, role, user) = known;
         let body = Body::OpenLogin(proto::OpenLogin {
             user_id: raw(user),
@@ -83,7 +86,9 @@ impl Users for Api {
         self.leading()?;
         let token = request.into_inner().refresh_token;
         let known = self.by_secret(&token, |state, id, hash, now| state.refreshes(id, hash, now))?;
-        let (id, access) = (known.credential.0, rand::random::<[u8; 32]>());
+        // A token's lifetime counts from the creation of its credential, which here is the login.
+        let age_ms = wall_ms().saturating_sub(known.made_at_ms);
+        let (id, access) = (known.credential.0, bearer::with_lifetime(rand::random(), age_ms + ACCESS_MS));
         let body = proto::RefreshLogin { id, access_hash: bearer::hash(&access).to_vec() };
         self.propose(None, Body::RefreshLogin(body)).await?;
         Ok(Response::new(pb::LoginReply {
@@ -163,7 +168,7 @@ impl Users for Api {
         let (_, users) = self
             .read(request.into_inner().stale, |state| {
                 let mut held: BTreeMap<UserId, [u32; 2]> = BTreeMap::new();
-                for one in state.good_credentials(now) {
+                for one in unexpired(state, now) {
                     let Some(user) = one.user else { continue };
                     let [logins, keys] = held.entry(user).or_default();
                     match one.kind {
@@ -241,6 +246,12 @@ impl Users for Api {
         let caller = Caller::of_request();
         let user = caller.makes_for().map_err(|refusal| self.refuse(&caller.name(String::new()), refusal))?;
         let secret = self.repeatable(request, "key")?;
+        let secret = if valid_ms == 0 { secret } else { bearer::with_lifetime(secret, valid_ms) };
+        // Apply knows only log time, and would keep the name of an expired key taken.
+        let now = self.log_time();
+        if self.look(|state| is_expired_key(state, &name, now)) {
+            self.propose(None, Body::DeleteKey(proto::DeleteKey { name: name.clone() })).await?;
+        }
         let (user_id, hash) = (raw(user), bearer::hash(&secret).to_vec());
         let body = Body::CreateKey(proto::CreateKey { name, role, user_id, hash, valid_ms });
         let id = made(self.propose_once(request, body).await?)?;
@@ -253,7 +264,7 @@ impl Users for Api {
             .read(request.into_inner().stale, |state| {
                 let owner = |key: &Credential| state.all_users().find(|user| Some(user.id) == key.user);
                 let name = |key| owner(key).map_or_else(|| "owner".to_owned(), |user| user.name.clone());
-                state.good_credentials(now).filter_map(|key| key_row(key, name(key), now)).collect()
+                unexpired(state, now).filter_map(|key| key_row(state, key, name(key), now)).collect()
             })
             .await?;
         Ok(Response::new(pb::ListKeysReply { keys }))
@@ -306,12 +317,16 @@ impl Api {
     fn by_secret(
         &self,
         token: &str,
-        look: impl FnOnce(&crate::state::State, CredentialId, TokenHash, LogTime) -> Result<Known, crate::state::BearerFlaw>,
+        look: impl FnOnce(&State, CredentialId, TokenHash, LogTime) -> Result<Known, BearerFlaw>,
     ) -> Result<Known, Status> {
         let refused = |what: String| self.refuse(&Caller::of_request().from, status::status(Reason::NotLoggedIn, what));
         let bearer: Bearer = token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
         let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
-        self.look(|state| look(state, id, hash, now)).map_err(|flaw| refused(flaw_words(flaw).to_owned()))
+        let known = match self.look(|state| look(state, id, hash, now)) {
+            Ok(_) if self.has_expired_by_wall_clock(&bearer) => Err(BearerFlaw::Expired),
+            known => known,
+        };
+        known.map_err(|flaw| refused(flaw_words(flaw).to_owned()))
     }
 
     fn takes_admin(&self, caller: &Caller) -> Result<(), Status> {
@@ -349,8 +364,27 @@ fn raw(user: Option<UserId>) -> u64 {
     user.map_or(0, |user| user.0)
 }
 
-pub(super) const fn left(until: LogTime, now: LogTime) -> u64 {
+const fn left(until: LogTime, now: LogTime) -> u64 {
     until.get().saturating_sub(now.get())
+}
+
+/// Milliseconds until the earlier of a log-time and a wall-clock deadline.
+pub(super) fn left_by_both_clocks(until: LogTime, now: LogTime, wall_expiry_ms: Option<u64>) -> u64 {
+    left(until, now).min(wall_expiry_ms.unwrap_or(u64::MAX).saturating_sub(wall_ms()))
+}
+
+pub(super) fn is_past(wall_expiry_ms: Option<u64>) -> bool {
+    wall_expiry_ms.is_some_and(|expiry| expiry <= wall_ms())
+}
+
+fn unexpired(state: &State, now: LogTime) -> impl Iterator<Item = &Credential> {
+    state.good_credentials(now).filter(|one| !is_past(state.credential_wall_expiry(one.id, None)))
+}
+
+/// Whether the key of this name has expired by the wall clock only.
+fn is_expired_key(state: &State, name: &str, now: LogTime) -> bool {
+    let is_named = |one: &&Credential| matches!(&one.kind, CredentialKind::Key { name: key, .. } if key == name);
+    state.good_credentials(now).find(is_named).is_some_and(|key| is_past(state.credential_wall_expiry(key.id, None)))
 }
 
 fn row(user: &User, [sessions, keys]: [u32; 2]) -> pb::UserRow {
@@ -365,13 +399,13 @@ fn row(user: &User, [sessions, keys]: [u32; 2]) -> pb::UserRow {
     }
 }
 
-fn key_row(key: &Credential, user: String, now: LogTime) -> Option<pb::KeyRow> {
+fn key_row(state: &State, key: &Credential, user: String, now: LogTime) -> Option<pb::KeyRow> {
     let CredentialKind::Key { name, role } = &key.kind else { return None };
     Some(pb::KeyRow {
         name: name.clone(),
         role: role.to_message().into(),
         user,
         created_at_ms: key.made_at_ms,
-        valid_ms: key.until.map(|until| left(until, now)),
+        valid_ms: key.until.map(|until| left_by_both_clocks(until, now, state.credential_wall_expiry(key.id, None))),
     })
 }

@@ -8,6 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use pflex_common::{
     certificate::{Member, Part},
     clock::wall_ms,
+    net::Endpoint,
 };
 use pflex_proto::{ids::MdmId, pb::Certificates};
 use time::OffsetDateTime;
@@ -61,8 +62,7 @@ pub async fn found(config: &MdmConfig, founding: Founding) -> Result<Certificate
     let Founding { user, password, key } = founding;
     let password_hash =
         api::password_hash(password).await.map_err(|status| FoundError::Password(status.message().to_owned()))?;
-    let now = now();
-    let signer = Signer::found(config.cluster, 1, now)?;
+    let signer = Signer::found(config.cluster, 1)?;
     init(config)?;
 
     // Nobody else has anything to say to it yet.
@@ -92,13 +92,17 @@ pub(super) fn own_certificates(
     key: &PublicKey,
 ) -> Result<Certificates, FoundError> {
     let member = Member { cluster: config.cluster, part: Part::Mdm, id: config.id.get() };
-    let addresses: Vec<_> =
-        config.addresses.api.parse::<SocketAddr>().ok().map(|address| address.ip()).into_iter().collect();
     Ok(Certificates {
-        chain: signer.sign(key, member, &addresses, now())?,
+        chain: signer.sign(key, member, &own_hosts(config), now())?,
         authorities: signer.certificate().to_owned(),
         valid_ms: u64::try_from(CERTIFICATE_LIFE.whole_milliseconds()).unwrap_or_default(),
     })
+}
+
+/// The names or addresses at which others reach this MDM.
+pub(super) fn own_hosts(config: &MdmConfig) -> Vec<String> {
+    let endpoints = [&config.addresses.api, &config.addresses.raft].map(|address| address.parse::<Endpoint>());
+    endpoints.iter().flatten().map(|endpoint| endpoint.host().to_owned()).collect()
 }
 
 async fn begin(config: &MdmConfig, group: &RaftGroup, founding: proto::Founding) -> Result<(), FoundError> {

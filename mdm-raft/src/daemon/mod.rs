@@ -12,6 +12,7 @@ mod readdress;
 mod recertify;
 mod restore;
 mod run;
+mod self_renewal;
 
 pub use crate::api::Limits;
 pub use config::{ConfigError, JoinFile, MdmConfig, MdmConfigFile, MemberFile};

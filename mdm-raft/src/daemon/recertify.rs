@@ -8,10 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use pflex_common::clock::wall_ms;
 use pflex_proto::pb::Certificates;
 
-use super::{
-    DaemonError, FoundError, MdmConfig,
-    found::{now, own_certificates},
-};
+use super::{DaemonError, FoundError, MdmConfig, found::own_certificates};
 use crate::{
     authority::{PublicKey, Signer},
     command::{Body, Command, proto},
@@ -38,7 +35,7 @@ async fn make_authority(
 ) -> Result<Option<Certificates>, FoundError> {
     let (_, newest) = group.read_stale(|state| state.authorities().next_back().map(|newest| newest.generation.0));
     let Some(generation) = newest.map(|newest| newest.saturating_add(1)) else { return Ok(None) };
-    let signer = Signer::found(config.cluster, generation, now())?;
+    let signer = Signer::found(config.cluster, generation)?;
     group.leader().wait_for(|view| view.leading).await.map_err(|_| FoundError::NoLeader)?;
     let certificate = signer.certificate().to_owned();
     let make = proto::MakeAuthority { certificate, key: signer.key(), between: String::new(), generation };

@@ -16,7 +16,7 @@ use pflex_common::{
 use super::{
     MdmConfig,
     announce::{Announcement, announce},
-    asks, join, readdress,
+    asks, join, readdress, self_renewal,
 };
 use crate::{
     api::{self, Api, MapFeed},
@@ -155,6 +155,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         serving.clone(),
     );
     let routes = api::routes(&api).await?;
+    tokio::spawn(self_renewal::run(config.clone(), api.clone(), serving.clone()));
     let upkeep = upkeep::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
     tokio::spawn(upkeep);
     tokio::spawn(announce(announcement(config), group.clone(), serving.clone()));

@@ -1,6 +1,6 @@
 //! Whose wall clock is off: each component's against the leader's. Pure.
 //!
-//! Nothing in pflex is decided by a wall clock: log time follows the leader's monotonic clock (S17), leases and time-outs
+//! No wall clock decides anything about data: log time follows the leader's monotonic clock (S17), leases and time-outs
 //! are monotonic (S6). But people read logs and events by it, so a clock that is far off is worth a word. It is judged by
 //! health reports, which say what time it was when they were sent. A report takes a while to arrive, so a clock seems to be
 //! behind by that; the report that took least of the last [`SAMPLES`] counts. Nothing makes a clock seem to be ahead.

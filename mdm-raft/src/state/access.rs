@@ -2,13 +2,14 @@
 
 use pflex_common::net::Endpoint;
 use pflex_proto::{
-    ids::{ClientId, LogTime},
+    ids::{ClientId, LogTime, Revision},
     roles::Role,
 };
 
 use super::{
     State,
-    model::{Credential, CredentialId, CredentialKind, Kind, TokenHash, User, UserId},
+    limits::{LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFE_MS},
+    model::{Credential, CredentialId, CredentialKind, Event, Kind, TokenHash, User, UserId},
 };
 
 /// What the owner of a member's host is called where people have names.
@@ -27,6 +28,8 @@ pub struct Known {
     pub credential: CredentialId,
     /// When their token ends; none: when it is deleted.
     pub until: Option<LogTime>,
+    /// When their login or key was created, by the wall clock.
+    pub made_at_ms: u64,
 }
 
 /// What is wrong with a token.
@@ -113,7 +116,14 @@ impl State {
             CredentialKind::Key { name: key, role } => (format!("key {key} of {name}"), (*role).min(most)),
             CredentialKind::Login { .. } | CredentialKind::Code => (name, most),
         };
-        Ok(Known { name, role, user: credential.user, credential: credential.id, until: credential.until })
+        Ok(Known {
+            name,
+            role,
+            user: credential.user,
+            credential: credential.id,
+            until: credential.until,
+            made_at_ms: credential.made_at_ms,
+        })
     }
 
     /// Whether a credential is a program's.
@@ -156,8 +166,38 @@ impl State {
         self.users.values()
     }
 
-    /// Every credential that is still good, oldest first.
+    /// Every credential that has not expired by log time, oldest first.
     pub fn good_credentials(&self, now: LogTime) -> impl Iterator<Item = &Credential> {
         self.credentials.values().filter(move |credential| !credential.is_over(now))
     }
+
+    /// When a credential expires by the wall clock, which unlike log time runs on while the cluster is off. `lifetime_ms` is what
+    /// its token says, if the token is at hand. Never used in apply: nothing is deleted because of a clock that may be wrong.
+    pub fn credential_wall_expiry(&self, id: CredentialId, lifetime_ms: Option<u64>) -> Option<u64> {
+        let credential = self.credentials.get(id)?;
+        let after = |ms: u64| credential.made_at_ms.saturating_add(ms);
+        match credential.kind {
+            CredentialKind::Code => Some(after(LOGIN_CODE_MS)),
+            CredentialKind::Key { .. } => lifetime_ms.map(after).or_else(|| self.wall_expiry(id.0, credential.until?)),
+            CredentialKind::Login { until, .. } => {
+                let idle = || {
+                    let last_used = until.get().saturating_sub(LOGIN_IDLE_MS);
+                    let mut since_login = self.events.range(Revision(id.0)..).rev();
+                    since_login.find(|event| event.at.get() <= last_used).map(|event| wall_time(event, until))
+                };
+                Some(lifetime_ms.map(after).or_else(idle).unwrap_or(u64::MAX).min(after(LOGIN_LIFE_MS)))
+            }
+        }
+    }
+
+    /// The wall-clock time of a log-time deadline that was set at `revision`. The event of that revision has both clocks; once
+    /// it is trimmed, the oldest event stands in, which leaves outages before it uncounted.
+    pub(super) fn wall_expiry(&self, revision: u64, until: LogTime) -> Option<u64> {
+        self.events.range(Revision(revision)..).next().map(|event| wall_time(event, until))
+    }
+}
+
+/// What the wall clock would show at log time `at` if the cluster had run without a break since `event`.
+const fn wall_time(event: &Event, at: LogTime) -> u64 {
+    event.at_wall_ms.saturating_add(at.get()).saturating_sub(event.at.get())
 }

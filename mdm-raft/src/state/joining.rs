@@ -1,6 +1,9 @@
 //! Who may join, by the token that it shows, and who signs for the cluster.
 
-use pflex_common::certificate::{Member, Part};
+use pflex_common::{
+    certificate::{Member, Part},
+    net::Endpoint,
+};
 use pflex_proto::ids::{LogTime, MdmId, SdcId, SdsId};
 
 use super::{
@@ -63,6 +66,40 @@ impl State {
             return Err(JoinFlaw::OtherPart { wanted: token.part, found: joiner.part });
         }
         if token.until <= now { Err(JoinFlaw::Expired) } else { Ok(token) }
+    }
+
+    /// When a join token expires by the wall clock; see [`State::credential_wall_expiry`].
+    pub fn join_token_wall_expiry(&self, token: &JoinToken, lifetime_ms: Option<u64>) -> Option<u64> {
+        let exact = lifetime_ms.map(|ms| token.made_at_ms.saturating_add(ms));
+        exact.or_else(|| self.wall_expiry(token.id.0, token.until))
+    }
+
+    /// Whether a member has last joined with another key than this one, as far as its join tokens are remembered.
+    pub fn is_replaced_key(&self, member: Member, public_key: &[u8]) -> bool {
+        let mut uses =
+            self.join_tokens.values().filter(|token| token.part == member.part).flat_map(|token| &token.used);
+        uses.rfind(|used| used.id == member.id).is_some_and(|used| used.public_key != public_key)
+    }
+
+    /// The hosts in the addresses that a member registered.
+    pub fn registered_hosts(&self, member: Member) -> Vec<String> {
+        let registration = || {
+            let node = |kind| {
+                let name = self.part_name(member.part, member.id)?;
+                let node = self.nodes.values().find(|node| node.component.kind == kind && node.name == name)?;
+                Some(&node.registration)
+            };
+            match member.part {
+                Part::Mdm => node(Kind::Mdm),
+                Part::Mgmt => node(Kind::Mgmt),
+                Part::Sds => self.sds.get(SdsId(member.id.try_into().ok()?))?.registration.as_ref(),
+                Part::Sdc => self.sdcs.get(SdcId(member.id.try_into().ok()?))?.registration.as_ref(),
+            }
+        };
+        let addresses = registration().into_iter().map(|registration| &registration.addresses);
+        let addresses = addresses.flat_map(|at| [&at.api, &at.raft, &at.management, &at.control, &at.data]);
+        let endpoints = addresses.filter_map(|address| address.parse::<Endpoint>().ok());
+        endpoints.map(|endpoint| endpoint.host().to_owned()).collect()
     }
 
     /// The name of a process that has a certificate; none: there is no such process, or no longer.

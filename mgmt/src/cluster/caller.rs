@@ -102,6 +102,7 @@ impl Caller {
 pub(crate) fn explain(error: &MdmError) -> String {
     match error {
         MdmError::Refused(status) => status.message().to_owned(),
+        MdmError::NoLeader { .. } if error.certificate_problem().is_some() => format!("{error}. Nothing was changed"),
         MdmError::NoLeader { .. } => {
             "no MDM leader answers; a majority of the MDMs must run. Nothing was changed".to_owned()
         }

@@ -283,6 +283,7 @@ impl Monitor {
 /// Why a reading failed. That nothing was changed is no news here.
 fn said(error: &MdmError) -> String {
     match error {
+        MdmError::NoLeader { .. } if error.certificate_problem().is_some() => error.to_string(),
         MdmError::NoLeader { members, .. } => format!("no MDM leader answers among {members}"),
         MdmError::Refused(_) | MdmError::Unknown { .. } => explain(error),
     }

@@ -165,7 +165,8 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, tool: &Tool) 
     let request = CreateJoinTokenRequest { kind, name, valid_ms: MOMENT_MS, ..CreateJoinTokenRequest::default() };
     let token = change!(session, &what, JoiningClient.create_token(request))?.token;
     let token: JoinToken = token.parse().map_err(|error| Failure::new(Exit::Failed, format!("{what}: {error}")))?;
-    let request = JoinRequest { token: token.secret.to_string(), kind, public_key, ..JoinRequest::default() };
+    let (token, hosts) = (token.secret.to_string(), certificates.hosts());
+    let request = JoinRequest { token, kind, public_key, hosts, ..JoinRequest::default() };
     let reply = ask!(session, &what, Freshness::Linearizable, JoiningClient.join(request))?;
     certificates.write(&reply.certificates.unwrap_or_default())?;
     eprintln!("{} has its certificates in {}", reply.name, dir.display());

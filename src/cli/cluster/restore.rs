@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use pflex_common::tls::{AUTHORITY, SERVER_CERTIFICATE};
+use pflex_common::{
+    clock::wall_ms,
+    tls::{AUTHORITY, SERVER_CERTIFICATE},
+};
 use pflex_mdm::{
     authority::PublicKey,
     daemon::{self, RestoreError},
@@ -53,7 +56,10 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
         };
         Failure::new(exit, format!("{what}: {error}")).cause(error)
     })?;
-    if let Some(dir) = file.tls.as_deref().filter(|dir| !dir.join(SERVER_CERTIFICATE).exists()) {
+    // A backup has no CA key with which the MDM could renew an expired certificate.
+    let is_unusable =
+        |dir: &&Path| !dir.join(SERVER_CERTIFICATE).exists() || Certificates::at(dir.into()).is_out_of_date(wall_ms());
+    if let Some(dir) = file.tls.as_deref().filter(is_unusable) {
         replace_certificates(&file, dir).await?;
     }
     eprintln!("restored; next: start it with `pflex mdm --config {}`, add other MDMs with", config.display());
@@ -66,7 +72,7 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
     tool.print(&Document::One(row))
 }
 
-/// For an MDM whose certificates were lost with its store.
+/// For an MDM whose certificates were lost with its store, or have expired.
 async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure> {
     let failed = |why: String| {
         Failure::new(Exit::Failed, format!("make certificates in {}: {why}", dir.display()))

@@ -34,7 +34,7 @@ use super::{
 use crate::{
     certificate::Part,
     durable,
-    net::{Endpoint, Expected},
+    net::{CertificateProblem, Endpoint, Expected},
     telemetry::rpc::Calling,
 };
 
@@ -387,6 +387,8 @@ impl MdmClient {
         let mut ambiguous = false;
         let mut last = None;
         let mut silent = 0_u32;
+        let mut asked = Vec::new();
+        let mut leaderless = false;
         for attempt in 1_usize.. {
             let left = patience.deadline.saturating_sub(started.elapsed());
             if left.is_zero() {
@@ -435,7 +437,11 @@ impl MdmClient {
                 }
             }
             let hinted = status::leader_hint(&error).is_some_and(|hint| hint.address.is_some());
+            if status::reason(&error) == Some(Reason::NotLeader) {
+                leaderless = !hinted;
+            }
             self.not_here(&endpoint, &error);
+            asked = union(asked, &[endpoint]);
             last = Some(Box::new(error));
             // A named leader is asked at once; after a full round without one, give an election time.
             if !hinted && attempt.is_multiple_of(self.members().len().max(1)) {
@@ -446,6 +452,13 @@ impl MdmClient {
             }
         }
         let waited = started.elapsed();
+        // An MDM that knows of no leader outweighs another one's certificate, and a write that may have arrived stays unknown.
+        let may_blame_certificate = !leaderless && (kind == Kind::Read || !ambiguous);
+        if let Some(problem) = CertificateProblem::among(&asked).filter(|_| may_blame_certificate) {
+            let mut last = Box::new(Status::unavailable("the TLS handshake failed"));
+            last.set_source(Arc::new(problem));
+            return Err(MdmError::NoLeader { members: self.member_list(), waited, last: Some(last) });
+        }
         match last {
             Some(last) if ambiguous => Err(MdmError::Unknown { waited, last }),
             // The leader was there, and had too much to do.
