@@ -158,3 +158,66 @@ impl Worker {
         self.decide();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use pflex_common::{clock::MonotonicTime, map::ClusterMap};
+    use pflex_proto::{
+        ids::{PoolId, Revision, SdcId, VtreeId},
+        pb,
+        tree::Tree,
+    };
+
+    use super::*;
+    use crate::{
+        admission::{ConnectionId, test_authority},
+        worker::{heads::tests::io, pending::Pending, spans::RequestSpan, testing},
+    };
+
+    fn map(revision: u64, volumes: Vec<pb::Volume>) -> Arc<ClusterMap> {
+        let mut tree = Tree::new();
+        tree.grow(LayerId(0)).unwrap();
+        let trees = vec![tree.to_message(VtreeId(1), PoolId(1), Revision(1))];
+        let full = pb::ClusterMap { cluster_id: vec![1; 16], revision, volumes, trees, ..Default::default() };
+        Arc::new(ClusterMap::from_full(full).unwrap())
+    }
+
+    /// A shrink, a restore or a move holds requests and then raises the volume's epoch; a deletion removes the volume.
+    #[tokio::test]
+    async fn a_map_that_revokes_held_requests_is_confirmed() {
+        let volume = |epoch| pb::Volume { id: 1, vtree_id: 1, epoch, head_layer_id: Some(1), ..Default::default() };
+        let cut = pb::OpenCut { id: 7, attempt: 1, hold_from_byte: Some(0), ..Default::default() };
+        for volumes_after in [vec![volume(2)], Vec::new()] {
+            let (device, meta) = testing::disk();
+            let (config, _reports) = testing::config(device, &meta);
+            let mut worker = Worker::new(config, Arc::default(), tokio::sync::mpsc::channel(1).1);
+            let holding = map(5, vec![pb::Volume { cut: Some(cut), ..volume(1) }]);
+            worker.on_map(Arc::clone(&holding));
+            worker.put_in_force(&holding, Vec::new());
+            let io = io(0);
+            let request = worker.pending.add(Pending {
+                connection: ConnectionId(1),
+                frame_request: 1,
+                sdc: SdcId(3),
+                volume: io.volume,
+                pg: io.pg,
+                extent: Extent::block(0),
+                asks: Asks::Read,
+                since: MonotonicTime::now(),
+                creates: None,
+                authority: Some(test_authority()),
+                called_back: false,
+                span: RequestSpan::default(),
+            });
+            worker.submit(request, Admitted { io, write: None });
+            assert!(worker.gate.holds(request));
+
+            worker.on_map(map(6, volumes_after));
+            worker.settle();
+            assert!(worker.pending.get(request).is_none(), "the request is answered");
+            assert_eq!(worker.counters.confirmed(), Revision(6));
+        }
+    }
+}

@@ -55,7 +55,8 @@ pub(super) struct PendingRequests {
     last: RequestId,
     /// How many of the open requests space was set aside for, by chunk.
     creating: HashMap<(PgId, ChunkId), usize>,
-    /// Revisions of the map that wait for requests admitted before them.
+    /// For each map that revoked open requests: the revision of the map before it, and those requests. Maps skip revisions, and
+    /// the revocation may be any of the skipped ones.
     drains: VecDeque<(Revision, HashSet<RequestId>)>,
     newest: Revision,
 }
@@ -122,11 +123,13 @@ impl PendingRequests {
         self.open.iter().filter(|(_, request)| of(request)).map(|(id, request)| (*id, request.pg)).collect()
     }
 
-    /// The map is at `revision`; it is confirmed when these requests are answered.
-    pub(super) fn drain(&mut self, revision: Revision, requests: HashSet<RequestId>) {
-        self.newest = revision;
+    /// The map is at `revision`; it is confirmed when these requests are answered. Some may be answered already: cancelling a
+    /// request that waits at the gate answers it at once.
+    pub(super) fn drain(&mut self, revision: Revision, mut requests: HashSet<RequestId>) {
+        let previous = std::mem::replace(&mut self.newest, revision);
+        requests.retain(|request| self.open.contains_key(request));
         if !requests.is_empty() {
-            self.drains.push_back((revision, requests));
+            self.drains.push_back((previous, requests));
         }
     }
 
@@ -135,7 +138,7 @@ impl PendingRequests {
         while self.drains.front().is_some_and(|(_, waiting)| waiting.is_empty()) {
             self.drains.pop_front();
         }
-        self.drains.front().map_or(self.newest, |(revision, _)| Revision(revision.0 - 1))
+        self.drains.front().map_or(self.newest, |(previous, _)| *previous)
     }
 }
 
@@ -166,6 +169,7 @@ mod tests {
         let revoked = pending.add(request(1));
         let other = pending.add(request(2));
         let waiting = pending.matching(|request| request.volume == VolumeId(1)).into_iter().map(|(id, _)| id).collect();
+        pending.drain(Revision(6), HashSet::new());
         pending.drain(Revision(7), waiting);
         pending.drain(Revision(9), HashSet::new());
         assert_eq!(pending.confirmed(), Revision(6));
@@ -173,6 +177,15 @@ mod tests {
         assert_eq!(pending.confirmed(), Revision(6));
         pending.remove(revoked);
         assert_eq!(pending.confirmed(), Revision(9));
+    }
+
+    #[test]
+    fn revisions_that_a_map_skipped_are_not_confirmed_before_its_revocations() {
+        let mut pending = PendingRequests::default();
+        let revoked = pending.add(request(1));
+        pending.drain(Revision(5), HashSet::new());
+        pending.drain(Revision(9), [revoked].into());
+        assert_eq!(pending.confirmed(), Revision(5), "the unmap may have been revision 6");
     }
 
     #[test]

@@ -127,7 +127,14 @@ impl World {
         self.read_everything();
         self.calm_down(|world| world.clients.is_idle()).await?;
         self.calm_down(Self::is_merged_and_counted).await?;
+        self.calm_down(Self::is_drained_and_confirmed).await?;
         self.check_stores()
+    }
+
+    /// S20: a request that is never answered would keep its device from confirming any map after a revocation.
+    fn is_drained_and_confirmed(&self) -> bool {
+        let mut workers = self.nodes.all.iter().map(|node| &node.worker);
+        workers.all(|worker| worker.pending.ids().len() == 0 && worker.counters.confirmed() == self.leader.map.revision)
     }
 
     fn disturb(&mut self) {
