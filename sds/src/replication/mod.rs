@@ -12,6 +12,7 @@
 mod backoff;
 mod backup;
 mod base;
+mod comparison;
 mod durability;
 pub mod effect;
 pub mod event;

@@ -145,7 +145,7 @@ impl<D: Clone> Primary<D> {
         scrub.found.bad_here = own.bad.len();
         for (member, theirs) in others.iter().filter_map(|(member, theirs)| Some((*member, theirs.as_ref()?))) {
             scrub.bad.extend(theirs.bad.iter().map(|block| (member, *block)));
-            if theirs.version != own.version || theirs.sums != own.sums {
+            if theirs.version != own.version || !theirs.sums.has_same_content(&own.sums, scrub.chunk.index) {
                 scrub.differing.push(member);
             }
         }

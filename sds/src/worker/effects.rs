@@ -219,8 +219,7 @@ impl Worker {
                 }
             }
             Effect::ReadBlocks { round, chunk, of, extent } => {
-                // Of a layer that has no such block there is nothing to give, not zeros: the other copy has merged since.
-                let has = of.tree.is_none() || self.holder(&of, chunk, extent).is_some();
+                let has = self.can_supply(&of, chunk, extent);
                 match BlockRange::from_bytes(extent.offset, extent.length).filter(|_| has) {
                     Some(range) => {
                         let read = self.read_layer(&of, chunk, range);

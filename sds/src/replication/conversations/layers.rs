@@ -248,3 +248,31 @@ fn copies_that_merged_by_a_newer_tree_than_a_scrub_began_with_do_not_differ() {
         assert_eq!(out, [Effect::Scrubbed { chunk: chunk(0), outcome: expected }]);
     }
 }
+
+#[test]
+fn a_scrub_takes_written_zeros_for_a_hole_and_other_data_not() {
+    let (tree, _) = volume();
+    for (fill, expected) in [(0, ScrubOutcome::Checked(ScrubFindings::default())), (7, ScrubOutcome::Suspect)] {
+        let mut talk = Talk::with(&[2]);
+        talk.tell(trees(&tree));
+        let out = talk.tell(Event::Scrub { chunk: chunk(0), confirmed: false });
+        let [Effect::Verify { round, .. }, Effect::Send(Message { body: Body::Verify { round: of, .. }, .. })] =
+            out[..]
+        else {
+            panic!("{out:?}")
+        };
+        let replica = |written, sums| VerifiedChunk {
+            version: Some(Version { epoch: Epoch(1), sequence: Sequence(1) }),
+            sums: Sums::Layers(
+                Arc::clone(&tree),
+                vec![LayerSums { layer: LayerId(0), written: [written, 0, 0, 0], zeroed: [0; 4], sums }],
+            ),
+            bad: Vec::new(),
+        };
+        let verified = replica(0b11, vec![5, crc32c::crc32c(&[fill; 4096])]);
+        talk.tell(Event::Verified { round, chunk: chunk(0), verified });
+        let verified = replica(0b01, vec![5]);
+        let out = talk.hear(member(2), Body::Verified { round: of, scrub: round, chunk: chunk(0), verified });
+        assert_eq!(out, [Effect::Scrubbed { chunk: chunk(0), outcome: expected }]);
+    }
+}

@@ -158,6 +158,17 @@ impl Worker {
         }
     }
 
+    /// Whether this replica can supply a block of a living layer for a repair. A hole stands for zeros that the other replica
+    /// has written, but only by the tree in force here: by an older one, the block may have been merged into another layer.
+    pub(super) fn can_supply(&self, of: &Living, place: ChunkId, extent: Extent) -> bool {
+        let Some(tree) = &of.tree else { return true };
+        let reads_zeros = |block| self.store.holder(&tree.view(of.layer), place, block).is_none();
+        self.holder(of, place, extent).is_some()
+            || (self.trees.get(&place.vtree) == Some(tree)
+                && tree.counts(of.layer) == Counts::As(of.layer)
+                && u16::try_from(extent.offset / BLOCK_SIZE).is_ok_and(reads_zeros))
+    }
+
     /// The chunk of the layer that has a block of a living layer, and its checksum.
     pub(super) fn holder(&self, of: &Living, place: ChunkId, extent: Extent) -> Option<(ChunkId, u32)> {
         let block = u16::try_from(extent.offset / BLOCK_SIZE).ok()?;

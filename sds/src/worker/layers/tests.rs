@@ -310,3 +310,25 @@ async fn what_a_layer_does_not_have_is_not_given_as_zeros() {
     })
     .await;
 }
+
+/// A resync has left a hole where the other replica has written zeros, and that replica's disk has damaged the block.
+#[tokio::test]
+async fn a_hole_repairs_written_zeros_unless_the_layer_may_have_been_merged() {
+    local(async {
+        let (with, without, [snapshot, head]) = trees();
+        let mut copy = Copy::new();
+        copy.write(snapshot, 1, Some(2)).await;
+        let zeros = Some(bytes(0).data);
+        for (in_force, layer, expected) in
+            [(&with, LayerId(0), zeros), (&without, LayerId(0), None), (&with, head, None)]
+        {
+            copy.worker.trees = Arc::new([(place().vtree, Arc::clone(in_force))].into());
+            let of = Living { layer, tree: Some(Arc::clone(&with)) };
+            let found =
+                copy.ask(Effect::ReadBlocks { round: Round(1), chunk: place(), of, extent: Extent::block(1) }).await;
+            let Event::BlocksRead { data, .. } = found else { panic!("{found:?}") };
+            assert!(data.map(|payload| payload.data) == expected, "layer {layer:?}");
+        }
+    })
+    .await;
+}
