@@ -76,7 +76,9 @@ fn device_conflict(error: &DeviceError) -> bool {
         | DeviceError::Misplaced { .. }
         | DeviceError::Thin { .. }
         | DeviceError::TooSmall { .. } => true,
-        DeviceError::File { .. }
+        // A disk may appear late, and systemd does not restart after a conflict.
+        DeviceError::Missing
+        | DeviceError::File { .. }
         | DeviceError::Damaged { .. }
         | DeviceError::JournalCorrupt { .. }
         | DeviceError::Inconsistent { .. }
@@ -128,6 +130,12 @@ mod tests {
         let failure = ended("sds", &error);
         assert_eq!(failure.exit(), Exit::Conflict);
         assert!(failure.to_string().starts_with("sds: cannot write /d/x: No space left"), "{failure}");
+    }
+
+    #[test]
+    fn a_missing_disk_is_a_failure_after_which_systemd_restarts() {
+        let error = SdsError::Device { path: "/dev/sdb".into(), source: DeviceError::Missing };
+        assert_eq!(ended("sds", &error).exit(), Exit::Failed);
     }
 
     #[test]

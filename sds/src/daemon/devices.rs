@@ -15,7 +15,7 @@ use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId};
 
 use super::{DeviceFile, SdsConfig, SdsError};
 use crate::{
-    device::{FileConfig, ground},
+    device::{FileConfig, disk, ground},
     store::{
         self, FormatConfig, IfIncomplete, LocalDb, MetaStore, OpenError, OpenReport, Store, StoreConfig, Superblock,
     },
@@ -41,6 +41,8 @@ pub(crate) struct RefusedDevice {
     pub(super) incomplete: Option<DeviceUuid>,
     /// Another process has it open.
     pub(super) busy: bool,
+    /// Its disk is not attached.
+    pub(super) missing: bool,
 }
 
 impl RefusedDevice {
@@ -50,8 +52,17 @@ impl RefusedDevice {
             _ => None,
         };
         let busy = matches!(error, SdsError::Device { source: OpenError::Busy { .. }, .. });
-        Self { file, why: describe(error), incomplete, busy }
+        Self { file, why: describe(error), incomplete, busy, missing: is_missing(error) }
     }
+
+    /// Whether a missing disk has appeared, or a busy one was released. May block.
+    pub(super) fn has_become_available(&self) -> bool {
+        (self.missing && self.file.path.exists()) || (self.busy && disk::is_unclaimed(&self.file.path))
+    }
+}
+
+const fn is_missing(error: &SdsError) -> bool {
+    matches!(error, SdsError::Device { source: OpenError::Missing, .. })
 }
 
 /// What the MDM has heard of a device: files that are behind this are older.
@@ -141,7 +152,10 @@ pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Device
                 let refused = RefusedDevice::new(file, &error);
                 tracing::error!(path = %refused.file.path.display(), why = refused.why, "a device is refused; it is left as it is");
                 devices.refused.push(refused);
-                first.get_or_insert(error);
+                // A missing disk takes precedence: its exit status has the server restarted.
+                if first.is_none() || is_missing(&error) {
+                    first = Some(error);
+                }
             }
         }
     }
@@ -222,6 +236,9 @@ pub(super) fn open_one(
     // A file that does not exist is made. A raw block device is formatted only if the configuration says so for this
     // device, and if it is blank: a wrong path must not cost anybody's data.
     if !device.path.exists() {
+        if device.path.is_symlink() || disk::is_among_device_nodes(&device.path) {
+            return Err(refused(OpenError::Missing));
+        }
         may_be_made(device)?;
         tracing::info!(path = %device.path.display(), bytes = device.size_bytes, "formatting a new device");
         make(device, cluster, sds, meta.as_ref())?;
@@ -230,6 +247,10 @@ pub(super) fn open_one(
         tracing::info!(path = %device.path.display(), "formatting a blank block device");
         let format = new_format(device, cluster, sds);
         Store::format_files(&files, 0, false, meta.as_ref(), &format).map_err(refused)?;
+    }
+    if !is_block && disk::is_among_device_nodes(&device.path) {
+        let path = device.path.display();
+        tracing::warn!(%path, "the device is a file in RAM, not a disk, and is lost at the next reboot; drain and remove it");
     }
     // It may have been made by a release that did not ask, or by somebody who knows: it goes on.
     if let Ok(Some(doubt)) = ground::of_device(&device.path) {
@@ -334,13 +355,16 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
+mod raw_disk_tests;
+
+#[cfg(test)]
 mod tests {
     use pflex_common::net::Endpoint;
 
     use super::*;
     use crate::store::MemoryMeta;
 
-    fn device(dir: &Path) -> DeviceFile {
+    pub(super) fn device(dir: &Path) -> DeviceFile {
         let path = dir.join("device0");
         DeviceFile {
             path,
@@ -361,11 +385,11 @@ mod tests {
         assert_eq!(remembered, [false, true, false, false, true]);
     }
 
-    fn terms(cluster: u8) -> Terms {
+    pub(super) fn terms(cluster: u8) -> Terms {
         Terms { cluster: ClusterId::from_bytes([cluster; 16]), sds: SdsId(1), ..Terms::default() }
     }
 
-    fn open(device: &DeviceFile, meta: &Arc<dyn MetaStore>) -> Result<(Store, OpenReport), SdsError> {
+    pub(super) fn open(device: &DeviceFile, meta: &Arc<dyn MetaStore>) -> Result<(Store, OpenReport), SdsError> {
         open_one(device, &terms(1), meta)
     }
 
@@ -405,7 +429,7 @@ mod tests {
         assert!(said.contains(&format!("there is no directory {}", mount.display())) && !mount.exists(), "{said}");
     }
 
-    fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {
+    pub(super) fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {
         SdsConfig {
             busy_poll: std::time::Duration::ZERO,
             name: "s".to_owned(),
@@ -477,54 +501,6 @@ mod tests {
             std::fs::write(&device.path, &garbage).unwrap();
         }
         assert!(matches!(open().await.map(drop), Err(SdsError::Device { path, .. }) if path == config.devices[0].path));
-    }
-
-    /// A loop device on a sparse file, as a raw disk.
-    struct Disk(PathBuf);
-
-    impl Disk {
-        fn on(file: &Path) -> Self {
-            File::create(file).unwrap().set_len(300 << 20).unwrap();
-            let made = std::process::Command::new("losetup").args(["--find", "--show"]).arg(file).output().unwrap();
-            assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-            Self(PathBuf::from(String::from_utf8(made.stdout).unwrap().trim()))
-        }
-    }
-
-    impl Drop for Disk {
-        fn drop(&mut self) {
-            let _ = std::process::Command::new("losetup").arg("--detach").arg(&self.0).status();
-        }
-    }
-
-    #[test]
-    fn a_raw_disk_is_formatted_if_it_is_blank_and_that_is_wanted() {
-        use std::os::unix::fs::MetadataExt as _;
-        if std::fs::metadata("/proc/self").unwrap().uid() != 0 {
-            println!("not tried: a loop device takes root");
-            return;
-        }
-        let dir = tempfile::tempdir().unwrap();
-        let meta: Arc<dyn MetaStore> = MemoryMeta::new();
-        let disk = Disk::on(&dir.path().join("disk"));
-        let wanted = DeviceFile { path: disk.0.clone(), format_if_blank: true, ..device(dir.path()) };
-        let error = open(&DeviceFile { format_if_blank: false, ..wanted.clone() }, &meta).map(drop).unwrap_err();
-        assert!(matches!(error, SdsError::Device { source: OpenError::NotFormatted, .. }), "{error}");
-
-        let write = |at: u64, byte: u8| {
-            let file = File::options().write(true).open(&disk.0).unwrap();
-            file.write_all_at(&[byte], at).unwrap();
-            file.sync_all().unwrap();
-        };
-        // As the backup of a partition table in the last sector would.
-        write((300 << 20) - 100, 1);
-        assert!(open(&wanted, &meta).is_err(), "somebody's data");
-        write((300 << 20) - 100, 0);
-        let (store, report) = open(&wanted, &meta).unwrap();
-        assert!(!report.emptied && store.stats().units_total > 100);
-        drop(store);
-        let (_, again) = open(&wanted, &meta).unwrap();
-        assert_eq!(again.superblock.uuid, report.superblock.uuid, "it is formatted once");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! registered and served, as at the start. One that is refused is named, and the others serve on.
 //!
 //! Devices that were refused because they lack something are taken in the same way when they are whole again, or begin anew
-//! (`incomplete`).
+//! (`incomplete`). So is a disk that was missing or busy, once it is available.
 //!
 //! A device that was removed from the cluster is closed: the cluster would refuse to register any other one beside it.
 //!
@@ -119,10 +119,14 @@ impl Newcomers<'_> {
             let all = refused.iter().filter(|device| device.incomplete.is_some()).all(may_begin);
             return (all && !news.emptied.is_empty()).then(|| "nobody needs what its devices hold".to_owned());
         }
-        for device in refused.into_iter().filter(|device| device.incomplete.is_some()) {
-            if news.changed || may_begin(&device) {
-                self.take(device.file, feeds).await;
+        for device in refused.iter().filter(|device| device.incomplete.is_some()) {
+            if news.changed || may_begin(device) {
+                self.take(device.file.clone(), feeds).await;
             }
+        }
+        let available = move || refused.into_iter().filter(RefusedDevice::has_become_available).collect::<Vec<_>>();
+        for device in tokio::task::spawn_blocking(available).await.expect("probing does not panic") {
+            self.take(device.file, feeds).await;
         }
         None
     }
@@ -132,6 +136,7 @@ impl Newcomers<'_> {
             Ok(fresh) => {
                 self.close_removed().await;
                 self.compare(&fresh);
+                self.stop_waiting_for_unconfigured(&fresh);
                 let known = |device: &DeviceFile| self.entries.iter().any(|entry| entry.path == device.path);
                 let refused = self.server.refused();
                 let again = |device: &DeviceFile| refused.iter().any(|refused| refused.file.path == device.path);
@@ -166,6 +171,17 @@ impl Newcomers<'_> {
                 }
             }
             info!(%device, path, "a device that was removed from the cluster is closed");
+        }
+    }
+
+    /// Otherwise a disk that appears later under the path of a deleted entry would be opened, or formatted.
+    fn stop_waiting_for_unconfigured(&mut self, fresh: &SdsConfig) {
+        for device in self.server.refused().iter().filter(|device| device.missing || device.busy) {
+            let path = &device.file.path;
+            if fresh.devices.iter().all(|entry| entry.path != *path) {
+                self.server.roster.forget_refused(path);
+                self.entries.retain(|entry| entry.path != *path);
+            }
         }
     }
 

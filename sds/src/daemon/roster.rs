@@ -53,6 +53,10 @@ impl Roster {
         self.change(|rows| rows.open = rows.open.iter().filter(|open| open.own.device != device).cloned().collect());
     }
 
+    pub(super) fn forget_refused(&self, path: &std::path::Path) {
+        self.change(|rows| rows.refused.retain(|refused| refused.file.path != path));
+    }
+
     pub(super) fn refuse(&self, device: RefusedDevice) {
         self.change(|rows| {
             rows.refused.retain(|refused| refused.file.path != device.file.path);

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::{Completion, Device, DeviceError, Done, Op, OpKind};
+use super::{Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind};
 
 /// What goes wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +79,10 @@ impl Device for FaultyDevice {
     /// So that allocations can be made to fail.
     fn is_thin(&self) -> bool {
         true
+    }
+
+    fn disk_layout(&self) -> Option<DiskLayout> {
+        self.inner.disk_layout()
     }
 
     fn submit(&self, op: Op, done: Completion) {

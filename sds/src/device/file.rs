@@ -27,8 +27,9 @@ use rustix::{
 };
 
 use super::{
-    AlignedBuffer, Completion, Device, DeviceError, Done, Op, Outcome,
+    AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, Outcome,
     direct::Direct,
+    disk::{ClaimedDisk, is_block_device},
     ground,
     lane::{Job, Lane},
     total,
@@ -58,10 +59,9 @@ pub struct FileConfig {
 impl FileConfig {
     /// The usual place: a regular file gets `PATH.journal` beside it, a raw block device holds all.
     pub fn beside(path: &Path) -> Self {
-        let is_block = std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device());
         let mut journal = path.as_os_str().to_owned();
         journal.push(".journal");
-        Self { path: path.to_owned(), journal_path: (!is_block).then(|| journal.into()), sparse: false }
+        Self { path: path.to_owned(), journal_path: (!is_block_device(path)).then(|| journal.into()), sparse: false }
     }
 }
 
@@ -84,7 +84,7 @@ impl FileDevice {
     /// # Errors
     /// If a file exists already, or the operating system refuses.
     pub fn create(config: &FileConfig, front_bytes: u64, total_bytes: u64, preallocate: bool) -> io::Result<Self> {
-        let is_block = std::fs::metadata(&config.path).is_ok_and(|metadata| metadata.file_type().is_block_device());
+        let is_block = is_block_device(&config.path);
         let mut made = Vec::new();
         let result = create_files(config, is_block, front_bytes, total_bytes, preallocate, &mut made);
         if result.is_err() {
@@ -97,7 +97,7 @@ impl FileDevice {
     /// Opens and locks. Nothing is written.
     ///
     /// # Errors
-    /// `WouldBlock` if another process has it open; else what the operating system says.
+    /// `WouldBlock` if another server has it open, or a raw disk is otherwise in use; else what the operating system says.
     pub fn open(config: &FileConfig) -> io::Result<Self> {
         let files = Arc::new(Files::open(config)?);
         let start = |name: &str, threads| {
@@ -117,7 +117,7 @@ impl FileDevice {
     /// Removes the regular files of a device that could not be formatted.
     pub fn remove_files(&self, config: &FileConfig) {
         let front = config.journal_path.iter();
-        let data = (!self.files.is_block).then_some(&config.path);
+        let data = self.files.disk.is_none().then_some(&config.path);
         front.chain(data).for_each(|path| drop(std::fs::remove_file(path)));
     }
 
@@ -153,7 +153,11 @@ impl Device for FileDevice {
     }
 
     fn is_thin(&self) -> bool {
-        !self.files.is_block && !self.files.sparse
+        self.files.disk.is_none() && !self.files.sparse
+    }
+
+    fn disk_layout(&self) -> Option<DiskLayout> {
+        self.files.disk.as_ref().map(|disk| disk.layout)
     }
 
     fn submit(&self, op: Op, done: Completion) {
@@ -196,17 +200,21 @@ struct Files {
     front_bytes: u64,
     capacity: u64,
     direct: bool,
-    is_block: bool,
     sparse: bool,
+    /// `None` for a regular file.
+    disk: Option<ClaimedDisk>,
 }
 
 impl Files {
     fn open(config: &FileConfig) -> io::Result<Self> {
         let mut data = OpenOptions::new().read(true).write(true).open(&config.path)?;
         let (durable_data, data_direct) = open_durable(&config.path)?;
-        // Not on `data`: a read in an `io_uring` keeps that open beyond a kill, and would keep the next process out.
-        lock(&durable_data)?;
         let is_block = data.metadata()?.file_type().is_block_device();
+        let disk = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
+        if !is_block {
+            // Not on `data`: a read in an `io_uring` keeps that open beyond a kill, and would keep the next process out.
+            lock(&durable_data)?;
+        }
         if !is_block && let Err(error) = ground::own_blocks(&data) {
             let path = config.path.display();
             tracing::warn!(%path, %error, "a copy of the device file shares blocks with it, and there is no space to part them");
@@ -227,7 +235,7 @@ impl Files {
         let capacity = front_bytes + data_bytes;
         let sparse = config.sparse;
         let uncached = Direct::open(&config.path)?;
-        Ok(Self { data, uncached, front, durable_front, durable_data, front_bytes, capacity, direct, is_block, sparse })
+        Ok(Self { data, uncached, front, durable_front, durable_data, front_bytes, capacity, direct, sparse, disk })
     }
 
     /// The file and the offset in it of an extent, which must not straddle the two files.
@@ -270,8 +278,11 @@ impl Files {
             }
             Op::Discard { offset, length } => {
                 let (file, at) = self.place(offset, length)?;
-                // On a block device this is its own way to give space back (Linux 4.9).
-                match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length) {
+                let discarded = match &self.disk {
+                    Some(disk) if offset >= self.front_bytes => disk.discard(at, length),
+                    _ => fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length),
+                };
+                match discarded {
                     // A file system or disk that cannot keeps the bytes: a discard is only a hint.
                     Ok(()) | Err(Errno::OPNOTSUPP) => {}
                     Err(error) => return Err(error.into()),
@@ -387,10 +398,9 @@ fn create_files(
         ground::in_place(&file);
         io::Result::Ok(file)
     };
+    let _claim = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
     let mut data = if is_block {
-        let file = OpenOptions::new().read(true).write(true).open(&config.path)?;
-        lock(&file)?;
-        file
+        OpenOptions::new().read(true).write(true).open(&config.path)?
     } else {
         fresh(&config.path, made)?
     };

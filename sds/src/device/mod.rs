@@ -5,14 +5,16 @@
 //! was not synced, and [`FaultyDevice`] which wraps either and fails on demand. [`TimedDevice`] wraps any of them. Threads do the IO of
 //! files, except for what a data thread sends through its `io_uring` ([`Device::with_uring`]).
 //!
-//! **Architecture Invariant:** nothing here knows what the bytes mean, and nothing here retries what a disk has failed.
+//! **Architecture Invariant:** nothing here knows what the store's bytes mean, and nothing here retries what a disk has failed.
 
 mod aligned;
 pub mod conformance;
 mod direct;
+pub mod disk;
 mod faulty;
 mod file;
 pub mod ground;
+mod label;
 mod lane;
 mod memory;
 mod timed;
@@ -27,8 +29,10 @@ use bytes::{Bytes, BytesMut};
 
 pub use self::{
     aligned::AlignedBuffer,
+    disk::DiskLayout,
     faulty::{Fault, FaultyDevice, Injected},
     file::{FileConfig, FileDevice},
+    label::Label,
     memory::{Lie, MemoryDevice, SECTORS, Unsynced},
     timed::{Meter, TimedDevice},
 };
@@ -239,6 +243,11 @@ pub trait Device: Send + Sync + 'static {
     /// [`Op::Allocate`] is worth asking for.
     fn is_thin(&self) -> bool {
         false
+    }
+
+    /// `None` unless it is a raw disk.
+    fn disk_layout(&self) -> Option<DiskLayout> {
+        None
     }
 
     /// Starts an operation; `done` is called when it has ended. Blocks only while a bounded queue is full, which

@@ -15,7 +15,7 @@ use std::{
 
 use pflex_common::{clock::MonotonicTime, histogram::Histogram};
 
-use super::{Completion, Device, Op, OpKind};
+use super::{Completion, Device, DiskLayout, Op, OpKind};
 
 /// What is known of a device's speed.
 #[derive(Debug, Default)]
@@ -99,6 +99,10 @@ impl Device for TimedDevice {
 
     fn is_thin(&self) -> bool {
         self.inner.is_thin()
+    }
+
+    fn disk_layout(&self) -> Option<DiskLayout> {
+        self.inner.disk_layout()
     }
 
     fn submit(&self, op: Op, done: Completion) {

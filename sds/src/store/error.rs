@@ -24,8 +24,13 @@ pub enum OpenError {
         /// Its error.
         source: io::Error,
     },
+    /// The path names a disk, or is a symbolic link, and nothing is there. It may still appear.
+    #[error("the disk is missing; attach it, or correct `path` in its `[[device]]` entry")]
+    Missing,
     /// Another process has it.
-    #[error("{path} is in use by another process")]
+    #[error(
+        "{path} is in use by another process, a mounted file system or a volume manager; `lsblk` and `fuser` show which"
+    )]
     Busy {
         /// The file.
         path: PathBuf,

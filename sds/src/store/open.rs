@@ -38,7 +38,7 @@ use super::{
     space::Space,
     types::{ChunkState, PgReport},
 };
-use crate::device::{Device, FileConfig, FileDevice, Meter, TimedDevice};
+use crate::device::{Device, FileConfig, FileDevice, Label, Meter, TimedDevice};
 
 /// What a new device is.
 #[derive(Clone, Copy, Debug)]
@@ -124,7 +124,7 @@ impl Store {
             let present = open_device(files)?;
             match Superblock::read(&present) {
                 Ok(superblock) => return Err(OpenError::AlreadyFormatted { cluster: superblock.cluster }),
-                Err(OpenError::NotFormatted) => size = present.capacity(),
+                Err(OpenError::NotFormatted) => size = present.capacity().saturating_sub(Label::TAIL_BYTES),
                 Err(error) => return Err(error),
             }
         }
@@ -210,6 +210,7 @@ impl Store {
         // Above every life that has registered, also where files of an earlier one go on.
         superblock.incarnation = superblock.incarnation.max(config.registered).next();
         superblock.write(device.as_ref())?;
+        superblock.complete_label(device.as_ref())?;
         Self::assemble(device, meta, superblock, recovered, configs, trees)
     }
 

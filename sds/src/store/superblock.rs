@@ -4,9 +4,10 @@
 //! the other, whenever it changes; the sound one with the higher sequence counts, so a torn write loses nothing. Copies
 //! more than one step apart are of files that do not belong together.
 //!
-//! A copy is 4,096 bytes, little-endian, the first 512 of which are used:
+//! A copy is 4,096 bytes, little-endian, the first 104 of which are used:
 //! magic 8, format u32, crc u32 (CRC32C of all 4,096 with this field zero), own address u64, sequence u64, cluster 16,
 //! device uuid 16, device id u32, sds id u32, generation u64, incarnation u64, journal bytes u64, units u32, flags u32.
+//! On a raw disk, copy 0 shares its block with the start of the disk's [`Label`], which the checksum covers too.
 
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
@@ -15,7 +16,7 @@ use pflex_proto::{
 };
 
 use super::error::OpenError;
-use crate::device::{self, ALIGNMENT, AlignedBuffer, Device, Op};
+use crate::device::{self, ALIGNMENT, AlignedBuffer, Device, Label, Op};
 
 /// "pflexSDS".
 const MAGIC: [u8; 8] = *b"pflexSDS";
@@ -127,7 +128,7 @@ impl Superblock {
         [0, geometry.front_bytes()]
     }
 
-    fn encode(&self, address: u64) -> AlignedBuffer {
+    fn encode(&self, address: u64, label: Option<&Label>) -> AlignedBuffer {
         let mut out = Vec::with_capacity(ALIGNMENT);
         out.extend_from_slice(&MAGIC);
         (if self.layered { LAYERED_FORMAT } else { FORMAT }).encode(&mut out);
@@ -145,6 +146,9 @@ impl Superblock {
         (if self.emptied { EMPTIED } else { 0 }).encode(&mut out);
         debug_assert_eq!(out.len(), ENCODED_BYTES);
         let mut buffer = AlignedBuffer::padded(&out);
+        if let Some(label) = label {
+            label.fill_first_block(buffer.as_mut_slice());
+        }
         let crc = crc32c::crc32c(buffer.as_slice());
         buffer.as_mut_slice()[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         buffer
@@ -198,12 +202,13 @@ impl Superblock {
         if capacity < 2 * UNIT {
             return Err(OpenError::TooSmall { bytes: capacity, needed: 2 * UNIT });
         }
-        let first = Self::decode(&device::read_now(device, 0, ALIGNMENT)?, 0);
+        let first_block = device::read_now(device, 0, ALIGNMENT)?;
+        let first = Self::decode(&first_block, 0);
         let second_at = match (&first, front_bytes) {
             (_, Some(front)) => Some(front),
             (Ok(superblock), None) => Some(superblock.geometry.front_bytes()),
             // Copy 0 is gone and nothing says where copy 1 is: look at each unit boundary, as journals are whole MiB.
-            (Err(OpenError::Damaged { .. }), None) => Self::find_second(device)?,
+            (Err(OpenError::Damaged { .. }), None) => Self::find_second(device, &first_block)?,
             (Err(_), None) => None,
         };
         let second = match second_at {
@@ -239,9 +244,13 @@ impl Superblock {
         }
     }
 
-    fn find_second(device: &dyn Device) -> Result<Option<u64>, OpenError> {
+    /// Looks first where the damaged copy says: if only the label was changed, as by `wipefs`, its fields are still right.
+    fn find_second(device: &dyn Device, damaged: &[u8]) -> Result<Option<u64>, OpenError> {
         const MAX_JOURNAL_UNITS: u64 = 4096;
-        for unit in 1..(device.capacity() / UNIT).min(MAX_JOURNAL_UNITS) {
+        let units = device.capacity() / UNIT;
+        let fields = Self::decode_fields(&mut Reader::new(&damaged[CRC_AT + 4..])).ok();
+        let named = fields.map(|(superblock, _)| superblock.geometry.journal_bytes / UNIT + 1);
+        for unit in named.filter(|unit| *unit < units).into_iter().chain(1..units.min(MAX_JOURNAL_UNITS)) {
             let block = device::read_now(device, unit * UNIT, ALIGNMENT)?;
             if Self::decode(&block, unit * UNIT).is_ok() {
                 return Ok(Some(unit * UNIT));
@@ -252,12 +261,23 @@ impl Superblock {
 
     /// Writes both copies, each durable before the other is touched.
     pub(super) fn write(&self, device: &dyn Device) -> Result<(), OpenError> {
+        let label = self.label(device);
         for address in Self::addresses(&self.geometry) {
-            device::run(device, Op::WriteDurable { offset: address, data: self.encode(address) })?;
+            let data = self.encode(address, label.as_ref().filter(|_| address == 0));
+            device::run(device, Op::WriteDurable { offset: address, data })?;
         }
         Ok(())
+    }
+
+    /// Writes what [`Self::write`] leaves out of a raw disk's label. Every open does, so that older and resized disks get theirs.
+    pub(super) fn complete_label(&self, device: &dyn Device) -> Result<(), OpenError> {
+        Ok(self.label(device).map_or(Ok(()), |label| label.write_rest(device))?)
+    }
+
+    fn label(&self, device: &dyn Device) -> Option<Label> {
+        Label::of(device, self.geometry.total_bytes(), self.uuid.0)
     }
 }
 
 const ENCODED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 16 + 16 + 4 + 4 + 8 + 8 + 8 + 4 + 4;
-const _: () = assert!(ENCODED_BYTES == 104 && ENCODED_BYTES <= 512, "the first sector holds everything");
+const _: () = assert!(ENCODED_BYTES == 104 && ENCODED_BYTES <= 440, "it fits the boot code area of an MBR");

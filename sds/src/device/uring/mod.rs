@@ -20,7 +20,7 @@ use bytes::BytesMut;
 use tokio::sync::mpsc;
 
 use self::queue::{Queue, Read};
-use super::{Completion, Device, DeviceError, Done, FileDevice, Op, OpKind, SMALL_READ_BYTES};
+use super::{Completion, Device, DeviceError, DiskLayout, Done, FileDevice, Op, OpKind, SMALL_READ_BYTES};
 
 /// Reads that may wait for a place in the ring. Further ones go to the threads.
 const MAX_WAITING: usize = 1024;
@@ -54,6 +54,10 @@ impl Device for UringDevice {
 
     fn is_thin(&self) -> bool {
         self.threads.is_thin()
+    }
+
+    fn disk_layout(&self) -> Option<DiskLayout> {
+        self.threads.disk_layout()
     }
 
     fn submit(&self, op: Op, done: Completion) {

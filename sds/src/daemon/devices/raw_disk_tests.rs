@@ -1,0 +1,250 @@
+//! Raw disks, as loop devices over temporary files, checked with the real `blkid`, `wipefs`, `partx` and `mkfs.ext4`.
+
+use std::{
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
+    process::{Command, Output},
+};
+
+use rustix::fs::{FlockOperation, flock};
+
+use super::{
+    tests::{config, device, open, terms},
+    *,
+};
+use crate::{
+    device::{FileDevice, Op, run},
+    store::{Geometry, MemoryMeta},
+};
+
+const MIB: u64 = 1 << 20;
+const DISK_BYTES: u64 = 300 * MIB;
+
+struct Disk {
+    entry: DeviceFile,
+    meta: Arc<dyn MetaStore>,
+    dir: tempfile::TempDir,
+}
+
+impl Disk {
+    /// `None` without root.
+    fn new(bytes: u64, sector_bytes: u32) -> Option<Self> {
+        if std::fs::metadata("/proc/self").unwrap().uid() != 0 {
+            println!("SKIPPED: a loop device needs root");
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let image = dir.path().join("image");
+        File::create(&image).unwrap().set_len(bytes).unwrap();
+        let path = stdout(&format!("losetup --find --show --sector-size {sector_bytes}"), &image).trim().into();
+        let entry = DeviceFile { path, format_if_blank: true, ..device(dir.path()) };
+        Some(Self { entry, meta: MemoryMeta::new(), dir })
+    }
+
+    fn open(&self) -> Result<(Store, OpenReport), SdsError> {
+        open(&self.entry, &self.meta)
+    }
+
+    fn file(&self) -> File {
+        File::options().read(true).write(true).open(&self.entry.path).unwrap()
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) {
+        let file = self.file();
+        file.write_all_at(bytes, offset).unwrap();
+        file.sync_all().unwrap();
+    }
+
+    fn read(&self, offset: u64, length: usize) -> Vec<u8> {
+        let mut bytes = vec![0; length];
+        self.file().read_exact_at(&mut bytes, offset).unwrap();
+        bytes
+    }
+
+    fn tool(&self, command: &str) -> String {
+        stdout(command, &self.entry.path)
+    }
+
+    /// Formats as release 0.3 does: every whole MiB is used, and there is no label.
+    fn format_without_label(&self, bytes: u64) {
+        let geometry = Geometry::divide(bytes, 0).unwrap();
+        let memory = crate::device::MemoryDevice::new(geometry.total_bytes());
+        let Terms { cluster, sds, .. } = terms(1);
+        Store::format(memory.as_ref(), geometry, self.meta.as_ref(), &new_format(&self.entry, cluster, sds)).unwrap();
+        for offset in [0, geometry.front_bytes()] {
+            self.write(offset, &crate::device::read_now(memory.as_ref(), offset, 4096).unwrap());
+        }
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = Command::new("losetup").arg("--detach").arg(&self.entry.path).status();
+    }
+}
+
+fn output(command: &str, path: &Path) -> Output {
+    let mut words = command.split(' ');
+    Command::new(words.next().unwrap()).args(words).arg(path).env("LC_ALL", "C").output().unwrap()
+}
+
+fn stdout(command: &str, path: &Path) -> String {
+    let output = output(command, path);
+    assert!(output.status.success(), "{command}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn is_busy(result: Result<(Store, OpenReport), SdsError>) -> bool {
+    matches!(result, Err(SdsError::Device { source: OpenError::Busy { .. }, .. }))
+}
+
+#[test]
+fn a_raw_disk_is_formatted_if_it_is_blank_and_that_is_wanted() {
+    let Some(disk) = Disk::new(DISK_BYTES, 512) else { return };
+    let error = open(&DeviceFile { format_if_blank: false, ..disk.entry.clone() }, &disk.meta).map(drop).unwrap_err();
+    assert!(matches!(error, SdsError::Device { source: OpenError::NotFormatted, .. }), "{error}");
+
+    // As the backup of a partition table in the last sector would.
+    disk.write(DISK_BYTES - 100, &[1]);
+    assert!(disk.open().is_err(), "somebody's data");
+    disk.write(DISK_BYTES - 100, &[0]);
+    let (store, report) = disk.open().unwrap();
+    assert!(!report.emptied && store.stats().units_total > 100);
+    drop(store);
+    assert_eq!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid, "it is formatted once");
+
+    // The manual's way to reuse a disk.
+    disk.tool("blkdiscard --force --zeroout --length 4MiB");
+    disk.tool(&format!("blkdiscard --force --zeroout --offset {}", DISK_BYTES - MIB));
+    assert_ne!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid);
+}
+
+#[test]
+fn a_missing_disk_is_refused_and_no_file_takes_its_place() {
+    let dir = tempfile::tempdir().unwrap();
+    let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+    let name = format!("pflex-test-{}", uuid::Uuid::new_v4());
+    let link = dir.path().join("link");
+    std::os::unix::fs::symlink(dir.path().join("unmounted"), &link).unwrap();
+    for path in [Path::new("/dev").join(&name), Path::new("/dev/disk").join(&name).join("disk"), link] {
+        let entry = DeviceFile { path: path.clone(), format_if_blank: true, ..device(dir.path()) };
+        let result = open(&entry, &meta).map(drop);
+        let created = path.exists();
+        if created {
+            let files = FileConfig::beside(&path);
+            files.journal_path.iter().chain([&path]).for_each(|file| drop(std::fs::remove_file(file)));
+        }
+        assert!(!created, "{} was created", path.display());
+        assert!(RefusedDevice::new(entry, &result.unwrap_err()).missing, "{}", path.display());
+    }
+}
+
+/// The error decides the exit status, and so whether systemd starts the server again.
+#[tokio::test]
+async fn a_server_without_any_device_reports_the_disk_that_may_still_appear() {
+    let dir = tempfile::tempdir().unwrap();
+    let (foreign, late) = (device(dir.path()), DeviceFile { path: dir.path().join("late"), ..device(dir.path()) });
+    std::fs::write(&foreign.path, [7; 4096]).unwrap();
+    std::os::unix::fs::symlink(dir.path().join("absent"), &late.path).unwrap();
+    let error = open_all(&config(dir.path(), vec![foreign, late]), &terms(1)).await.map(drop).unwrap_err();
+    assert!(matches!(error, SdsError::Device { source: OpenError::Missing, .. }), "{error}");
+}
+
+#[test]
+fn a_disk_in_service_is_closed_to_mkfs_and_to_other_servers() {
+    let Some(disk) = Disk::new(DISK_BYTES, 512) else { return };
+    let serving = disk.open().unwrap();
+    for command in ["mkfs.ext4 -q", "mkfs.ext4 -q -F", "wipefs --all", "blkdiscard"] {
+        let output = output(command, &disk.entry.path);
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && (message.contains("in use") || message.contains("busy")), "{output:?}");
+    }
+    assert!(flock(disk.file(), FlockOperation::NonBlockingLockExclusive).is_err(), "the lock of release 0.3");
+    assert!(is_busy(disk.open()));
+    drop(serving);
+    disk.open().unwrap();
+}
+
+#[test]
+fn the_shared_lock_of_udev_neither_blocks_a_server_nor_is_blocked_by_it() {
+    let Some(disk) = Disk::new(DISK_BYTES, 512) else { return };
+    let probing = disk.file();
+    flock(&probing, FlockOperation::LockShared).unwrap();
+    let _serving = disk.open().unwrap();
+    flock(disk.file(), FlockOperation::NonBlockingLockShared).unwrap();
+}
+
+#[test]
+fn a_disk_that_another_program_holds_is_refused_until_it_is_released() {
+    let Some(disk) = Disk::new(DISK_BYTES, 512) else { return };
+    let mounted = File::options().read(true).custom_flags(libc::O_EXCL).open(&disk.entry.path).unwrap();
+    let refused = RefusedDevice::new(disk.entry.clone(), &disk.open().map(drop).unwrap_err());
+    assert!(refused.busy && !refused.has_become_available(), "{refused:?}");
+    assert!(is_blank(&disk.entry.path).unwrap(), "it is not formatted");
+    drop(mounted);
+
+    let release_0_3 = disk.file();
+    flock(&release_0_3, FlockOperation::LockExclusive).unwrap();
+    assert!(!refused.has_become_available());
+    drop(release_0_3);
+    disk.open().unwrap();
+}
+
+#[test]
+fn a_stopped_disk_is_recognised_by_blkid_and_wipefs() {
+    for sector_bytes in [512, 4096] {
+        let Some(disk) = Disk::new(DISK_BYTES, sector_bytes) else { return };
+        let (mut store, report) = disk.open().unwrap();
+        // Rewrites the block that the superblock shares with the label.
+        store.registered(DeviceId(3)).unwrap();
+        drop(store);
+        let found = disk.tool("blkid --probe");
+        let id = report.superblock.uuid.0;
+        assert!(found.contains(r#"PTTYPE="gpt""#) && found.contains(&format!(r#"PTUUID="{id}""#)), "{found}");
+        assert_eq!(disk.tool("wipefs --noheadings --output TYPE"), "gpt\ngpt\nPMBR\n");
+        let partitions = disk.tool("partx --raw --noheadings --output NAME,TYPE,START");
+        assert_eq!(partitions, "pflex f4ad3496-e89c-4275-8e16-dd786d731153 1024\n");
+        assert!(disk.tool("blkid --probe --offset 524288").contains(r#"PTTYPE="gpt""#), "the partition is not blank");
+
+        disk.tool("wipefs --all --force");
+        assert_eq!(disk.open().unwrap().1.superblock.uuid.0, id, "the second superblock is intact");
+        assert!(disk.tool("blkid --probe").contains(r#"PTTYPE="gpt""#), "the label is restored");
+    }
+}
+
+#[test]
+fn a_disk_of_release_0_3_is_labelled_and_keeps_its_last_unit() {
+    for (bytes, label) in [(DISK_BYTES, "PMBR"), (DISK_BYTES + 33 * 512, "gpt")] {
+        let Some(disk) = Disk::new(bytes, 512) else { return };
+        disk.format_without_label(bytes);
+        let data = vec![7; MIB as usize];
+        disk.write(DISK_BYTES - MIB, &data);
+        assert_eq!(disk.tool("wipefs"), "");
+        assert_eq!(disk.open().unwrap().1.superblock.geometry.total_bytes(), DISK_BYTES);
+        assert!(disk.tool("blkid --probe").contains(&format!(r#"PTTYPE="{label}""#)));
+        assert!(disk.tool("wipefs").contains(label));
+        assert!(disk.read(DISK_BYTES - MIB, data.len()) == data);
+
+        // Release 0.3 checks the first superblock by a checksum of the whole block.
+        let mut block = disk.read(0, 4096);
+        let stored: Vec<u8> = block.splice(12..16, [0; 4]).collect();
+        assert_eq!((&block[..12], stored), (&b"pflexSDS\x01\0\0\0"[..], crc32c::crc32c(&block).to_le_bytes().into()));
+    }
+}
+
+#[test]
+fn freed_space_is_discarded_and_not_overwritten() {
+    let Some(disk) = Disk::new(DISK_BYTES, 512) else { return };
+    disk.write(8 * MIB, &vec![7; 3 * MIB as usize]);
+    let stat = Path::new("/sys/block").join(disk.entry.path.file_name().unwrap()).join("stat");
+    let bytes_written_and_discarded = || {
+        let stat = std::fs::read_to_string(&stat).unwrap();
+        [6, 13].map(|field| stat.split_whitespace().nth(field).unwrap().parse::<u64>().unwrap() * 512)
+    };
+    let allocated = || std::fs::metadata(disk.dir.path().join("image")).unwrap().blocks() * 512;
+    let device = FileDevice::open(&FileConfig::beside(&disk.entry.path)).unwrap();
+    let ([written, discarded], before) = (bytes_written_and_discarded(), allocated());
+    run(&device, Op::Discard { offset: 9 * MIB, length: MIB }).unwrap();
+    assert_eq!(bytes_written_and_discarded(), [written, discarded + MIB]);
+    assert!(allocated() < before);
+    assert_eq!([disk.read(9 * MIB - 1, 1), disk.read(10 * MIB, 1)], [[7], [7]]);
+}

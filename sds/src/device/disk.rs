@@ -1,0 +1,130 @@
+//! Raw block devices: the exclusive claim, discards, and which paths can only mean a disk.
+//!
+//! `O_EXCL` keeps out a second server, `mount`, `mkfs`, LVM and md, on the disk and on its partitions. Release 0.3 knows only an
+//! exclusive `flock`, so the claim also takes a `flock`. That one is shared, because udev holds a shared one whenever it probes
+//! the disk, and ignores the events of a disk that is locked exclusively.
+
+use std::{
+    fs::{File, OpenOptions},
+    io,
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _},
+    path::Path,
+    time::Duration,
+};
+
+use rustix::{
+    fs::{FlockOperation, flock, ioctl_blksszget, major, minor},
+    io::Errno,
+    ioctl::{Opcode, Setter, ioctl, opcode},
+};
+
+/// udev rereading a partition table, and scans by md or multipath, hold a disk exclusively for a moment.
+const CLAIM_RETRIES: u32 = 60;
+const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// From `linux/fs.h`.
+const BLKDISCARD: Opcode = opcode::none(0x12, 119);
+
+/// What the [label](super::Label) of a raw disk depends on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DiskLayout {
+    /// The logical sector size.
+    pub sector_bytes: u64,
+    /// Whether it is a device-mapper volume, such as a multipath disk.
+    pub is_mapped: bool,
+}
+
+/// A block device that this process has claimed until the value is dropped.
+#[derive(Debug)]
+pub(super) struct ClaimedDisk {
+    /// Never given to an `io_uring`, where a read would keep the claim alive after the process is killed.
+    file: File,
+    pub(super) layout: DiskLayout,
+}
+
+impl ClaimedDisk {
+    /// Fails with `WouldBlock` if the disk is still in use after three seconds.
+    pub(super) fn claim(path: &Path) -> io::Result<Self> {
+        for _ in 0..CLAIM_RETRIES {
+            match Self::try_claim(path) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(CLAIM_RETRY_INTERVAL),
+                result => return result,
+            }
+        }
+        Self::try_claim(path)
+    }
+
+    fn try_claim(path: &Path) -> io::Result<Self> {
+        let file = match OpenOptions::new().write(true).custom_flags(libc::O_EXCL).open(path) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Err(io::ErrorKind::WouldBlock.into()),
+            result => result?,
+        };
+        flock(&file, FlockOperation::NonBlockingLockShared)?;
+        let number = file.metadata()?.rdev();
+        let is_mapped = Path::new(&format!("/sys/dev/block/{}:{}/dm", major(number), minor(number))).exists();
+        let layout = DiskLayout { sector_bytes: ioctl_blksszget(&file)?.into(), is_mapped };
+        Ok(Self { file, layout })
+    }
+
+    /// Sends TRIM or UNMAP. Punching a hole in a block device would write zeros instead, or fail on a disk that cannot do that
+    /// cheaply. Only the claiming descriptor may discard: older kernels refuse any other with `EBUSY`.
+    #[expect(unsafe_code, reason = "rustix has no BLKDISCARD")]
+    pub(super) fn discard(&self, offset: u64, length: u64) -> Result<(), Errno> {
+        // SAFETY: BLKDISCARD reads two `u64`, offset and length in bytes, through its pointer, and writes no memory.
+        unsafe { ioctl(&self.file, Setter::<BLKDISCARD, [u64; 2]>::new([offset, length])) }
+    }
+}
+
+/// Whether the path, or the target of a symbolic link there, is a block device.
+pub fn is_block_device(path: &Path) -> bool {
+    std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
+}
+
+/// Whether the path is a block device that could be claimed right now.
+pub fn is_unclaimed(path: &Path) -> bool {
+    is_block_device(path) && ClaimedDisk::try_claim(path).is_ok()
+}
+
+/// Whether the path lies among device nodes, where a file would be kept in RAM: under `/dev`, or on a devtmpfs mounted elsewhere,
+/// as in a container. `/dev/shm` is a place for files. The path need not exist.
+pub fn is_among_device_nodes(path: &Path) -> bool {
+    let Ok(path) = std::path::absolute(path) else { return false };
+    let Some(directory) = path.ancestors().skip(1).find_map(|ancestor| ancestor.canonicalize().ok()) else {
+        return false;
+    };
+    let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    (directory.starts_with("/dev") && !directory.starts_with("/dev/shm"))
+        || directory.metadata().is_ok_and(|found| is_devtmpfs(&String::from_utf8_lossy(&mounts), found.dev()))
+}
+
+/// `statfs` reports devtmpfs as tmpfs, so only the mount table tells them apart.
+fn is_devtmpfs(mountinfo: &str, file_system: u64) -> bool {
+    let number = format!("{}:{}", major(file_system), minor(file_system));
+    mountinfo.lines().any(|mount| mount.split(' ').nth(2) == Some(&number) && mount.contains(" - devtmpfs "))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::makedev;
+
+    use super::*;
+
+    #[test]
+    fn paths_among_device_nodes_are_recognised_through_links_and_missing_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/dev", dir.path().join("nodes")).unwrap();
+        for path in ["/dev/sdzz", "/dev/disk/by-id/none", "/usr/../dev/vg/lv"] {
+            assert!(is_among_device_nodes(Path::new(path)), "{path}");
+        }
+        assert!(is_among_device_nodes(&dir.path().join("nodes/sdzz")));
+        for path in ["/dev/shm/device0", "/devices/device0", "device0"] {
+            assert!(!is_among_device_nodes(Path::new(path)), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_devtmpfs_is_recognised_wherever_it_is_mounted() {
+        let mounts =
+            "25 1 0:5 / /host/dev rw shared:2 - devtmpfs udev rw\n26 25 0:25 / /host/dev/shm rw - tmpfs tmpfs rw\n";
+        assert_eq!([5, 25, 6].map(|minor| is_devtmpfs(mounts, makedev(0, minor))), [true, false, false]);
+    }
+}
