@@ -64,6 +64,9 @@ impl Store {
         // Before SQLite writes anything into it; the files beside it get the same rights.
         let file = fs::File::options().create(true).append(true).open(&path).map_err(failed)?;
         file.set_permissions(Permissions::from_mode(0o600)).map_err(failed)?;
+        // Closing any descriptor of a file releases all POSIX locks of the process on it. Without SQLite's lock, an outside reader
+        // takes itself for the last connection and deletes the write-ahead log that this process still writes to.
+        drop(file);
         Self::prepared(Connection::open(&path)?)
     }
 
@@ -128,5 +131,28 @@ mod tests {
         drop(Store::open(&path).unwrap());
         drop(Store::open(&path).unwrap());
         assert_eq!(fs::metadata(path.join("mgmt.db")).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    /// Runs itself again as the outside reader, because POSIX locks only work between processes.
+    #[test]
+    fn writes_after_an_outside_read_are_not_lost() {
+        const DATABASE: &str = "PFLEX_TEST_DATABASE";
+        if let Some(path) = std::env::var_os(DATABASE) {
+            let count =
+                Connection::open(path).unwrap().query_row("SELECT count(*) FROM probe", [], |row| row.get::<_, i64>(0));
+            return println!("rows: {}", count.unwrap());
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let execute = |sql| store.connection.lock().unwrap().execute(sql, []).unwrap();
+        execute("CREATE TABLE probe (n)");
+        for rows in 1..=2 {
+            execute("INSERT INTO probe VALUES (0)");
+            let mut reader = std::process::Command::new(std::env::current_exe().unwrap());
+            reader.args(["--exact", "--nocapture", "store::tests::writes_after_an_outside_read_are_not_lost"]);
+            let said =
+                String::from_utf8(reader.env(DATABASE, dir.path().join("mgmt.db")).output().unwrap().stdout).unwrap();
+            assert!(said.contains(&format!("rows: {rows}")), "{said}");
+        }
     }
 }
