@@ -12,13 +12,13 @@ use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataValue},
     service::{Interceptor, interceptor::InterceptedService},
-    transport::Channel,
 };
 
+use super::secrets::SecretGuard;
 use crate::telemetry::rpc::Calling;
 
 /// A channel that names the client's cluster in every call, and is measured.
-pub type Connection = InterceptedService<Calling<Channel>, NameCluster>;
+pub type Connection = InterceptedService<Calling<SecretGuard>, NameCluster>;
 
 /// Adds the metadata by which a server refuses clients of another cluster, of a newer generation of it (S19), or who have
 /// followed it further than the server has ever been (S18), and tells it how long the answer is waited for: what nobody waits

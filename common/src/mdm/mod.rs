@@ -8,6 +8,7 @@ mod client;
 mod connection;
 mod error;
 mod history;
+mod secrets;
 mod session;
 mod verdict;
 

@@ -28,6 +28,7 @@ use super::{
     MdmError,
     connection::{Connection, NameCluster},
     history::History,
+    secrets::SecretGuard,
     session::Session,
     verdict::{Verdict, judge},
 };
@@ -526,7 +527,7 @@ impl State {
             .clone();
         let token = self.token.clone();
         let name = NameCluster { cluster: self.cluster, generation: self.generation, timeout, followed, token };
-        InterceptedService::new(Calling::new(channel), name)
+        InterceptedService::new(Calling::new(SecretGuard::new(channel, endpoint)), name)
     }
 }
 
