@@ -16,6 +16,7 @@ use crate::{
     context::{self, ContextFile},
     error::{Exit, Failure},
     local, logins,
+    target::Target,
 };
 
 const VARIABLE: &str = "PFLEX_CONSOLE";
@@ -27,14 +28,15 @@ pub(crate) struct Console {
 }
 
 impl Console {
-    /// Finds it; `flag` is what the command line says, which may also have named the cluster. Nothing is asked of it yet.
-    pub(crate) fn of(session: Session, flag: Option<String>, names_cluster: bool) -> Result<Self, Failure> {
+    /// Finds it; `flag` is the value of `--console`. Nothing is asked of it yet.
+    pub(crate) fn of(session: Session, flag: Option<String>, target: &Target) -> Result<Self, Failure> {
+        let names_cluster = target.mdm.is_some() || target.context.is_some();
         let address = match said(flag, names_cluster, || env::var(VARIABLE).ok()) {
             Some(address) => address,
             None => address_of(&session.mdm().members())?,
         };
-        let client =
-            ConsoleClient::new(&address, session.timeout()).map_err(|error| failure("find the console", error))?;
+        let client = ConsoleClient::new(&address, &target.cluster_ca()?, session.timeout())
+            .map_err(|error| failure("find the console", error))?;
         Ok(Self { client, session })
     }
 
@@ -93,6 +95,10 @@ fn failure(what: &str, error: CallError) -> Failure {
         },
         CallError::TimedOut(_) => (Exit::TimedOut, Some("give a longer --timeout")),
         CallError::Unreachable { .. } => (Exit::Unreachable, Some("`pflex up` starts the one on this host")),
+        CallError::Certificate { .. } => (
+            Exit::Unreachable,
+            Some("use an address that the certificate names, and give its CA by PFLEX_TLS or SSL_CERT_FILE"),
+        ),
         CallError::NoConsole(_) => (Exit::Failed, Some("check the address")),
     };
     let failure = Failure::new(exit, format!("{what}: {error}"));

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use pflex_common::net::identity;
+use pflex_common::{net::identity, tls::AUTHORITY};
 
 use crate::{
     context::{self, ContextFile, Wishes},
@@ -49,9 +49,7 @@ impl TopTarget {
 
 impl Target {
     pub(crate) fn members(&self) -> Result<Members, Failure> {
-        let named = variable(TLS).filter(|dir| !dir.is_empty()).map(|dir| (TLS.to_owned(), PathBuf::from(dir)));
-        let of_context = || Some(("context file".to_owned(), context::tls(&self.wishes(), variable, load)?));
-        if let Some((source, dir)) = named.or_else(of_context) {
+        if let Some((source, dir)) = self.tls_dir() {
             identity::trust(&dir)
                 .map_err(|error| Failure::new(Exit::Usage, format!("{source}: {error}")).cause(error))?;
         }
@@ -60,6 +58,18 @@ impl Target {
         let by_name =
             self.mdm.is_some() || (self.context.is_none() && variable("PFLEX_MDM").is_some_and(|it| !it.is_empty()));
         Ok(if by_name { Members { mdm: named, cluster: None } } else { members::complete(named) })
+    }
+
+    /// The PEM file of the cluster's CA; empty if no directory is configured.
+    pub(crate) fn cluster_ca(&self) -> Result<Vec<u8>, Failure> {
+        let Some(path) = self.tls_dir().map(|(_, dir)| dir.join(AUTHORITY)) else { return Ok(Vec::new()) };
+        std::fs::read(&path).map_err(|error| Failure::io(format!("read {}", path.display()), error))
+    }
+
+    /// What names the directory with the CA certificate, and that directory.
+    fn tls_dir(&self) -> Option<(&'static str, PathBuf)> {
+        let named = variable(TLS).filter(|dir| !dir.is_empty()).map(|dir| (TLS, PathBuf::from(dir)));
+        named.or_else(|| Some(("context file", context::tls(&self.wishes(), variable, load)?)))
     }
 
     /// See [`context::chosen`].

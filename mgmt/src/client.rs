@@ -38,6 +38,14 @@ pub enum CallError {
         #[source]
         source: Box<ureq::Error>,
     },
+    /// The console's certificate failed verification, so nothing was sent.
+    #[error("the certificate of the console at {at} is not trusted: {why}")]
+    Certificate {
+        /// The console's address.
+        at: String,
+        /// The verifier's reason.
+        why: rustls::CertificateError,
+    },
     /// Something else answers there.
     #[error("what answers at {0} is no console")]
     NoConsole(String),
@@ -52,16 +60,18 @@ pub struct ConsoleClient {
 
 impl ConsoleClient {
     /// `address` is like `https://console.example.org`, or `http://127.0.0.1:5000` on this host; nothing is asked yet.
+    /// The CAs in `cluster_ca` (PEM, possibly empty) are trusted beside those of this host.
     ///
     /// # Errors
     /// [`CallError::Address`] if it is none, or if others could read the token on its way there.
-    pub fn new(address: &str, patience: Duration) -> Result<Self, CallError> {
+    pub fn new(address: &str, cluster_ca: &[u8], patience: Duration) -> Result<Self, CallError> {
         let url = http::parse_address(address).map_err(CallError::Address)?;
         if url.scheme_str() == Some("http") && !http::is_local(&url) {
             let why = "is on another host, and without TLS your token would cross the network as it is; use https://";
             return Err(CallError::Address(format!("the console at {address} {why}")));
         }
-        let agent = http::agent(patience, http::proxy_to(&url));
+        let trusted = [http::authorities_in(cluster_ca), http::authorities()].concat();
+        let agent = http::agent(patience, http::proxy_to(&url), &trusted);
         Ok(Self { agent, url: address.trim_end_matches('/').to_owned() })
     }
 
@@ -93,7 +103,10 @@ impl ConsoleClient {
         let (status, text) =
             answered.expect("asking does not panic and is not cancelled").map_err(|error| match error {
                 ureq::Error::Timeout(_) => CallError::TimedOut(at()),
-                source => CallError::Unreachable { at: at(), source: Box::new(source) },
+                source => match certificate_error(&source) {
+                    Some(why) => CallError::Certificate { at: at(), why },
+                    None => CallError::Unreachable { at: at(), source: Box::new(source) },
+                },
             })?;
         let value: Value = serde_json::from_str(&text).map_err(|_| CallError::NoConsole(at()))?;
         match (status, value["error"].as_str()) {
@@ -102,6 +115,15 @@ impl ConsoleClient {
             (_, None) => Err(CallError::NoConsole(at())),
         }
     }
+}
+
+fn certificate_error(error: &ureq::Error) -> Option<rustls::CertificateError> {
+    let tls = match error {
+        ureq::Error::Rustls(tls) => tls,
+        ureq::Error::Io(io) => io.get_ref()?.downcast_ref()?,
+        _ => return None,
+    };
+    if let rustls::Error::InvalidCertificate(why) = tls { Some(why.clone()) } else { None }
 }
 
 /// Status and body.
@@ -118,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_token_goes_to_another_host_only_by_tls() {
-        let refused = |address| ConsoleClient::new(address, Duration::from_secs(1)).is_err();
+        let refused = |address| ConsoleClient::new(address, &[], Duration::from_secs(1)).is_err();
         for local in ["http://127.0.0.1:5000", "http://localhost:5000/", "http://[::1]:5000", "https://c.example.org"] {
             assert!(!refused(local), "{local}");
         }

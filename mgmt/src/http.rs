@@ -15,11 +15,11 @@ const AUTHORITIES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// Waits so long for a whole answer. Any status is an answer. Which proxy is used depends on the address: see [`proxy_to`].
-pub(crate) fn agent(patience: Duration, proxy: Option<Proxy>) -> Agent {
+pub(crate) fn agent(patience: Duration, proxy: Option<Proxy>, trusted: &[Authority]) -> Agent {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = TlsConfig::builder()
         .provider(TlsProvider::Rustls)
-        .root_certs(RootCerts::new_with_certs(&authorities()))
+        .root_certs(RootCerts::new_with_certs(trusted))
         .unversioned_rustls_crypto_provider(provider)
         .build();
     // A redirect could lead what is sent to where nobody configured it.
@@ -55,7 +55,12 @@ pub(crate) type Authority = Certificate<'static>;
 pub(crate) fn authorities() -> Vec<Authority> {
     let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
     let pem = named.into_iter().chain(AUTHORITIES.map(PathBuf::from)).find_map(|path| std::fs::read(path).ok());
-    let items = pem.iter().flat_map(|pem| parse_pem(pem));
+    authorities_in(&pem.unwrap_or_default())
+}
+
+/// The usable CA certificates of a PEM file.
+pub(crate) fn authorities_in(pem: &[u8]) -> Vec<Authority> {
+    let items = parse_pem(pem);
     let known = items.filter_map(|item| if let Ok(PemItem::Certificate(one)) = item { Some(one) } else { None });
     // One that cannot be read must not take the others with it.
     known.filter(|one| rustls::RootCertStore::empty().add(one.der().into()).is_ok()).collect()

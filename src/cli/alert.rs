@@ -143,8 +143,7 @@ impl Mail {
 }
 
 pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Result<(), Failure> {
-    let names_cluster = tool.target.mdm.is_some() || tool.target.context.is_some();
-    let console = Console::of(tool.session()?, console, names_cluster)?;
+    let console = Console::of(tool.session()?, console, &tool.target)?;
     match verb {
         Verb::List { view } => {
             let open =

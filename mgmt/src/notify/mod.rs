@@ -103,7 +103,7 @@ pub(crate) struct Notifier {
 
 impl Notifier {
     pub(crate) fn new(store: Store, name: &str) -> Self {
-        Self { store, hook: http::agent(ANSWER_TIME, None), name: name.into() }
+        Self { store, hook: http::agent(ANSWER_TIME, None, &http::authorities()), name: name.into() }
     }
 
     /// Where alerts are posted from now on; nowhere if it is empty.

@@ -113,7 +113,7 @@ async fn page(component: &Component, path: &str) -> Part {
 }
 
 async fn console(session: Session, since: Duration, tool: &Tool) -> Result<Vec<u8>, Failure> {
-    let console = Console::of(session, None, tool.target.mdm.is_some() || tool.target.context.is_some())?;
+    let console = Console::of(session, None, &tool.target)?;
     let mut all = serde_json::json!({"alerts": console.get("list alerts", "alerts").await?});
     for series in CONSOLE_SERIES {
         all[series] =
