@@ -9,7 +9,7 @@ use std::{
 };
 
 use pflex_common::net::data::DataPlane;
-use pflex_credentials::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, Tls, TlsKeys};
+use pflex_credentials::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};
 use pflex_sdc::daemon::{ConfigFile, SdcConfig};
 use toml::{Table, Value};
 
@@ -43,13 +43,20 @@ impl Config {
             return Err("`name` is missing; each application needs an SDC name of its own".to_owned());
         }
         table.remove("pid_file");
+        let trust_loopback = table.remove(TRUST_LOOPBACK).map(|value| value.as_bool());
+        let trust_loopback =
+            trust_loopback.map(|flag| flag.ok_or(format!("`{TRUST_LOOPBACK}` must be true or false"))).transpose()?;
         let mut take = |key| match table.remove(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
             Some(_) => Err(format!("`{key}` is not a text; write it in quotes")),
         };
-        let keys =
-            TlsKeys { certificates: take(TLS_CERTIFICATES)?, mode: take(TLS_MODE)?, data_plane: take(DATA_PLANE)? };
+        let keys = TlsKeys {
+            certificates: take(TLS_CERTIFICATES)?,
+            mode: take(TLS_MODE)?,
+            data_plane: take(DATA_PLANE)?,
+            trust_loopback,
+        };
         let file = table.try_into::<ConfigFile>().map_err(|error| error.to_string())?;
         let sdc = file.embedded().validate().map_err(|error| error.to_string())?;
         let (tls, data_plane) = keys.resolve(Some(&sdc.data_dir))?;

@@ -9,4 +9,4 @@ mod tls;
 
 pub use certificates::{CertificateError, Certificates, DUE as RENEWAL_DUE};
 pub use following::maintain;
-pub use tls::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, Tls, TlsKeys};
+pub use tls::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use pflex_common::{
-    net::{data::DataPlane, identity::Encryption},
+    net::{self, data::DataPlane, identity::Encryption},
     tls::TlsError,
 };
 
@@ -15,6 +15,8 @@ pub const TLS_CERTIFICATES: &str = "tls_certificates";
 pub const TLS_MODE: &str = "tls_mode";
 /// The key that says whether data is encrypted between hosts.
 pub const DATA_PLANE: &str = "data_plane";
+/// The key that says whether root and the process's own user need no credentials on loopback connections.
+pub const TRUST_LOOPBACK: &str = "trust_loopback";
 
 /// The keys as they are written.
 #[derive(Debug)]
@@ -25,6 +27,8 @@ pub struct TlsKeys {
     pub mode: Option<String>,
     /// [`DATA_PLANE`].
     pub data_plane: Option<String>,
+    /// [`TRUST_LOOPBACK`].
+    pub trust_loopback: Option<bool>,
 }
 
 impl TlsKeys {
@@ -39,15 +43,24 @@ impl TlsKeys {
         let plane = plane.map_err(|error| format!("`{DATA_PLANE}`: {error}"))?.unwrap_or_default();
         let tls = match (self.certificates, mode) {
             (None, Some(_)) => return Err(format!("`{TLS_MODE}` is of no use without `{TLS_CERTIFICATES}`")),
-            (Some(dir), mode) => {
-                Some(Tls { dir: dir.into(), encryption: mode.unwrap_or(Encryption::Require), configured: true })
-            }
+            (Some(dir), mode) => Some(Tls {
+                dir: dir.into(),
+                encryption: mode.unwrap_or(Encryption::Require),
+                configured: true,
+                trust_loopback: true,
+            }),
             (None, None) => data_dir.map_or(Ok(None), Tls::taken)?,
         };
         if matches!(plane, DataPlane::Tls | DataPlane::Integrity) && tls.is_none() {
             return Err(format!("this `{DATA_PLANE}` needs `{TLS_CERTIFICATES}`"));
         }
-        Ok((tls, plane))
+        let trust_loopback = self.trust_loopback.unwrap_or(true);
+        if !trust_loopback && tls.is_none() {
+            return Err(format!(
+                "`{TRUST_LOOPBACK}` cannot be false without `{TLS_CERTIFICATES}`: the cluster's processes could not authenticate"
+            ));
+        }
+        Ok((tls.map(|tls| Tls { trust_loopback, ..tls }), plane))
     }
 }
 
@@ -60,6 +73,8 @@ pub struct Tls {
     pub encryption: Encryption,
     /// The configuration names them. If not, the process got them while it ran.
     pub configured: bool,
+    /// [`TRUST_LOOPBACK`]. If false, certificates are needed inside the host too.
+    pub trust_loopback: bool,
 }
 
 impl Tls {
@@ -68,13 +83,19 @@ impl Tls {
     /// # Errors
     /// When a file is missing or wrong.
     pub fn assume(&self, kind: &str) -> Result<(), TlsError> {
+        net::trust_loopback(self.trust_loopback);
         Certificates::at(self.dir.clone()).assume(Some(self.encryption), !self.configured && kind == "mgmt")
     }
 
     /// What the process got while it ran, by `pflex cluster secure`.
     fn taken(data_dir: &Path) -> Result<Option<Self>, String> {
         let certificates = Certificates::in_data_dir(data_dir);
-        let tls = |encryption| Self { dir: certificates.dir().to_owned(), encryption, configured: false };
+        let tls = |encryption| Self {
+            dir: certificates.dir().to_owned(),
+            encryption,
+            configured: false,
+            trust_loopback: true,
+        };
         Ok(certificates.taken()?.map(tls))
     }
 }

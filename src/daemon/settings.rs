@@ -15,7 +15,7 @@ use pflex_common::{
     size::parse_size,
 };
 pub(super) use pflex_credentials::TLS_CERTIFICATES;
-use pflex_credentials::{DATA_PLANE, TLS_MODE, Tls, TlsKeys};
+use pflex_credentials::{DATA_PLANE, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
@@ -34,7 +34,7 @@ use crate::{
 pub(crate) const PID_FILE: &str = "pid_file";
 
 /// Keys that every daemon has, and no component knows.
-pub(super) const OF_ALL: [&str; 4] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE];
+pub(super) const OF_ALL: [&str; 5] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE, TRUST_LOOPBACK];
 
 /// The resolved table.
 pub(crate) struct Settings {
@@ -127,7 +127,8 @@ impl Settings {
     pub(super) fn take_common_keys(mut self) -> Result<Self, Problem> {
         self.pid_file = self.take_text(PID_FILE)?.map(PathBuf::from);
         let (certificates, mode) = (self.take_text(TLS_CERTIFICATES)?, self.take_text(TLS_MODE)?);
-        let keys = TlsKeys { certificates, mode, data_plane: self.take_text(DATA_PLANE)? };
+        let (data_plane, trust_loopback) = (self.take_text(DATA_PLANE)?, self.take_flag(TRUST_LOOPBACK)?);
+        let keys = TlsKeys { certificates, mode, data_plane, trust_loopback };
         (self.tls, self.data_plane) = keys.resolve(self.data_dir().as_deref()).map_err(|why| self.problem(why))?;
         Ok(self)
     }
@@ -177,6 +178,14 @@ impl Settings {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
             Some(_) => Err(self.problem(format!("`{key}` is not a text; write it in quotes"))),
+        }
+    }
+
+    fn take_flag(&mut self, key: &str) -> Result<Option<bool>, Problem> {
+        match self.table.remove(key) {
+            None => Ok(None),
+            Some(Value::Boolean(flag)) => Ok(Some(flag)),
+            Some(_) => Err(self.problem(format!("`{key}` must be true or false, without quotes"))),
         }
     }
 
@@ -428,5 +437,17 @@ mod tests {
         }
         assert_eq!(taken("").ok(), Some(DataPlane::Auto));
         assert!(taken("data_plane = \"half\"").is_err_and(|failure| failure.to_string().contains("integrity, plain")));
+    }
+
+    #[test]
+    fn loopback_trust_can_be_turned_off_only_with_certificates() {
+        let taken = |text: &str| {
+            let settings = settings(text).take_common_keys().map_err(|problem| problem.to_string());
+            settings.map(|settings| settings.tls.map(|tls| tls.trust_loopback))
+        };
+        assert_eq!(taken("tls_certificates = '/x'"), Ok(Some(true)));
+        assert_eq!(taken("tls_certificates = '/x'\ntrust_loopback = false"), Ok(Some(false)));
+        assert!(taken("trust_loopback = false").unwrap_err().contains(TLS_CERTIFICATES));
+        assert!(taken("trust_loopback = 'no'").unwrap_err().contains("true or false"));
     }
 }

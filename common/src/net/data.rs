@@ -125,7 +125,7 @@ fn provider(plane: DataPlane) -> Arc<CryptoProvider> {
 /// [`ConnectError`], also when it takes longer than a few seconds, or another one is there.
 pub async fn dial_data(address: &Endpoint, server: SdsId) -> Result<DataStream, ConnectError> {
     let stream = connect_data(address).await?;
-    let is_secured = is_secured() && !address.is_local();
+    let is_secured = is_secured() && super::peer::needs_tls(address);
     let Some(mut config) = is_secured.then(|| identity::client_config_to(server, provider(chosen()))).flatten() else {
         return Ok(plain(stream));
     };
@@ -140,8 +140,8 @@ pub async fn dial_data(address: &Endpoint, server: SdsId) -> Result<DataStream, 
 /// Takes a connection that came in on a data port, and makes the handshake if it begins one.
 ///
 /// # Errors
-/// The socket's; when the other end shows no certificate of the cluster; when it speaks plain text, comes from another host, and
-/// data is encrypted between hosts.
+/// The socket's; when the other end shows no certificate of the cluster; when it speaks plain text, is not
+/// [this process's own user](super::Peer::is_our_own), and data is encrypted between hosts.
 pub async fn accept_data(stream: TcpStream) -> io::Result<DataStream> {
     tune_data(&stream)?;
     let Some(mut config) = identity::server_config(provider(chosen())) else { return Ok(plain(stream)) };
@@ -151,10 +151,9 @@ pub async fn accept_data(stream: TcpStream) -> io::Result<DataStream> {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     if first[0] != TLS_HANDSHAKE {
-        // The kernel delivers nothing from another host with a loopback address.
-        let is_from_here = stream.peer_addr()?.ip().to_canonical().is_loopback();
-        if identity::is_required() && is_secured() && !is_from_here {
-            let why = "it speaks plain text from another host, and data is encrypted between hosts";
+        let peer = super::Peer::new(Some(stream.peer_addr()?), stream.local_addr().ok());
+        if identity::is_required() && is_secured() && !peer.is_our_own() {
+            let why = "it speaks plain text from another host or as an untrusted local user, and data is encrypted between hosts";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
         return Ok(plain(stream));

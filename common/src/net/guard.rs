@@ -1,8 +1,8 @@
 //! Connections that a listener takes: not more than it may have, and none that says nothing.
 //!
-//! A connection beyond the limit is closed at once, so that who was refused hears it and asks another member, instead of
-//! waiting in the kernel's queue. One that does not greet in time (HTTP/2's preface and settings) is ended: until then no
-//! ping of the server can find out whether anybody is there.
+//! A connection beyond the limit evicts an unauthenticated one ([`Slots`]). If there is none it is closed at once, so that the
+//! client asks another member instead of waiting in the kernel's queue. One that does not greet in time (HTTP/2's preface and
+//! settings) is ended: until then no ping of the server can find out whether anybody is there.
 //!
 //! A listener may also show [`Pages`] to whoever speaks HTTP/1: the first three bytes tell. So does the first one whether it is TLS,
 //! which every port takes once the process has assumed an [`identity`].
@@ -20,7 +20,6 @@ use rustls::ServerConfig;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
     time::{Sleep, timeout_at},
 };
@@ -30,6 +29,7 @@ use tonic::{codegen::tokio_stream, transport::server::Connected};
 use super::{
     Peer, identity,
     plain::{Carries, Term},
+    slots::{Slot, Slots},
 };
 use crate::telemetry::pages::Pages;
 
@@ -67,16 +67,35 @@ impl ConnectionLimits {
 pub struct Incoming {
     listener: TcpListener,
     limits: ConnectionLimits,
-    places: Arc<Semaphore>,
+    slots: Slots,
     pause: Option<Pin<Box<Sleep>>>,
     said: Option<Instant>,
     pages: Option<Pages>,
     cluster_only: bool,
+    is_secured: Option<IsSecured>,
     refused: Option<Refused>,
-    /// Set for a web server: its TLS while the process has no certificate of the cluster.
-    https: Option<Arc<ServerConfig>>,
+    /// Set for a web server.
+    https: Option<Https>,
     /// Connections that have not said yet what they speak, and those that are shown a page. Each holds its place.
     undecided: JoinSet<Option<Guarded>>,
+}
+
+/// TLS for browsers and other HTTP/1 clients.
+#[derive(Clone, Debug)]
+pub struct Https {
+    /// Protocol versions, client authentication and the certificate.
+    pub config: Arc<ServerConfig>,
+    /// Replace the certificate in `config` by the cluster's whenever the process has one.
+    pub prefer_cluster_certificate: bool,
+}
+
+/// Says whether the cluster requires authentication at this moment.
+struct IsSecured(Box<dyn Fn() -> bool + Send + Sync>);
+
+impl std::fmt::Debug for IsSecured {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("IsSecured(..)")
+    }
 }
 
 /// Who is to hear of handshakes that failed.
@@ -93,16 +112,16 @@ impl std::fmt::Debug for Refused {
 
 impl Incoming {
     pub(super) fn new(listener: TcpListener, limits: ConnectionLimits) -> Self {
-        let places = Arc::new(Semaphore::new(limits.connections));
         let undecided = JoinSet::new();
         Self {
             listener,
             limits,
-            places,
+            slots: Slots::new(limits.connections),
             pause: None,
             said: None,
             pages: None,
             cluster_only: false,
+            is_secured: None,
             refused: None,
             https: None,
             undecided,
@@ -113,6 +132,12 @@ impl Incoming {
     #[must_use]
     pub fn of_the_cluster_only(self) -> Self {
         Self { cluster_only: true, ..self }
+    }
+
+    /// Refuses other users of this host while `is_secured` holds. A secured cluster on one host has no TLS to keep them out.
+    #[must_use]
+    pub fn refusing_other_users_while(self, is_secured: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { is_secured: Some(IsSecured(Box::new(is_secured))), ..self }
     }
 
     /// Tells `refused` whose handshakes failed. Who speaks in plain text where TLS is required is let through as
@@ -128,38 +153,45 @@ impl Incoming {
         Self { pages: Some(pages), ..self }
     }
 
-    /// For a web server, which speaks HTTP/1 only: takes TLS by `config` while the process has no certificate of the cluster.
+    /// For a web server, which speaks HTTP/1 only.
     #[must_use]
-    pub fn or_tls(self, config: Arc<ServerConfig>) -> Self {
-        Self { https: Some(config), ..self }
+    pub fn with_https(self, https: Https) -> Self {
+        Self { https: Some(https), ..self }
     }
 
-    /// The TLS of the process's identity. A web server must not offer HTTP/2 in it, or browsers would choose that.
+    /// The TLS of the process's identity. A web server takes at most its certificate: the cluster's configuration would refuse
+    /// TLS 1.2, make browsers prompt for a client certificate, and offer HTTP/2.
     fn acceptor(&self) -> Option<TlsAcceptor> {
-        let acceptor = identity::acceptor()?;
-        if self.https.is_none() {
-            return Some(acceptor);
+        let cluster = identity::acceptor()?;
+        let Some(https) = &self.https else { return Some(cluster) };
+        let mut config = ServerConfig::clone(&https.config);
+        if https.prefer_cluster_certificate {
+            config.cert_resolver = Arc::clone(&cluster.config().cert_resolver);
         }
-        let mut config = ServerConfig::clone(acceptor.config());
-        config.alpn_protocols.clear();
         Some(Arc::new(config).into())
     }
 
     fn admit(&mut self, stream: TcpStream, peer: SocketAddr) -> Option<Guarded> {
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-            if self.said.is_none_or(|at| at.elapsed() > SAY_EVERY) {
-                self.said = Some(Instant::now());
-                let most = self.limits.connections;
-                tracing::warn!(%peer, "{most} connections are open, as many as this port takes; further ones are closed");
-            }
-            return None;
-        };
+        if self.slots.is_full() && self.said.is_none_or(|at| at.elapsed() > SAY_EVERY) {
+            self.said = Some(Instant::now());
+            tracing::warn!(%peer, "this port is at its connection limit; unauthenticated connections are closed first, then new ones");
+        }
+        let slot = self.slots.take(peer.ip().to_canonical())?;
         // Only latency suffers without it.
         drop(stream.set_nodelay(true));
         let due = Box::pin(tokio::time::sleep(self.limits.greeting));
         let (term, peer) = (Term::of(Some(peer), Carries::Requests), Peer::new(Some(peer), stream.local_addr().ok()));
+        let peer = peer.with_ticket(slot.ticket());
         let (stream, greeting) = (Stream::Plain(stream), Some((due, GREETING_BYTES)));
-        Some(Guarded { stream, term, peer, greeting, unread: Vec::new(), _place: place })
+        Some(Guarded { stream, term, peer, greeting, unread: Vec::new(), slot })
+    }
+
+    fn is_refused_local_user(&self, peer: &Peer) -> bool {
+        // Where TLS is required, another user may still show a certificate; `decide` checks that.
+        self.is_secured.as_ref().is_some_and(|IsSecured(is_secured)| {
+            let is_local = peer.address().is_some_and(|address| address.is_loopback());
+            is_local && !identity::is_required() && !peer.is_local_owner() && is_secured()
+        })
     }
 }
 
@@ -181,10 +213,18 @@ impl tokio_stream::Stream for Incoming {
             match ready!(self.listener.poll_accept(context)) {
                 Ok((stream, peer)) => {
                     let Some(guarded) = self.admit(stream, peer) else { continue };
-                    let (acceptor, pages) = (self.acceptor(), self.pages.clone());
-                    if let Some(config) = self.https.clone().filter(|_| acceptor.is_none()) {
+                    if self.is_refused_local_user(&guarded.peer) {
+                        tracing::warn!(%peer, "a connection was refused: it belongs to another user of this host");
+                        continue;
+                    }
+                    // These servers do not authenticate single requests, so the connection itself counts.
+                    if self.cluster_only && guarded.peer.is_our_own() {
+                        guarded.peer.mark_authenticated();
+                    }
+                    let (acceptor, pages, evicted) = (self.acceptor(), self.pages.clone(), guarded.slot.ended());
+                    if let Some(Https { config, .. }) = self.https.clone().filter(|_| acceptor.is_none()) {
                         let secured = tokio::time::timeout(self.limits.greeting, guarded.secured_if_asked(config));
-                        self.undecided.spawn(async { secured.await.ok()? });
+                        self.undecided.spawn(unless(evicted, async { secured.await.ok()? }));
                         continue;
                     }
                     if acceptor.is_none() && pages.is_none() {
@@ -192,7 +232,7 @@ impl tokio_stream::Stream for Incoming {
                     }
                     let refused = self.refused.clone();
                     let decided = decide(guarded, acceptor, self.limits.greeting, self.cluster_only, refused, pages);
-                    self.undecided.spawn(decided);
+                    self.undecided.spawn(unless(evicted, decided));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "a connection was not accepted");
@@ -200,6 +240,14 @@ impl tokio_stream::Stream for Incoming {
                 }
             }
         }
+    }
+}
+
+/// Drops the connection if it is evicted during a handshake, which reads the socket directly.
+async fn unless(evicted: impl Future<Output = ()>, decided: impl Future<Output = Option<Guarded>>) -> Option<Guarded> {
+    tokio::select! {
+        () = evicted => None,
+        guarded = decided => guarded,
     }
 }
 
@@ -261,7 +309,7 @@ pub struct Guarded {
     greeting: Option<(Pin<Box<Sleep>>, usize)>,
     /// Read already, and not yet by whom it is for.
     unread: Vec<u8>,
-    _place: OwnedSemaphorePermit,
+    slot: Slot,
 }
 
 /// With TLS or without.
@@ -292,6 +340,13 @@ impl Guarded {
         matches!(self.stream, Stream::Tls(_))
     }
 
+    fn check_eviction(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if self.slot.poll_evicted(context) {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "unauthenticated, and the port is full"));
+        }
+        Ok(())
+    }
+
     /// Makes the TLS handshake if the client begins one, and leaves any other connection as it is.
     async fn secured_if_asked(self, config: Arc<ServerConfig>) -> Option<Self> {
         let mut first = [0];
@@ -309,7 +364,8 @@ impl Guarded {
             return None;
         }
         if first[0] != TLS_HANDSHAKE {
-            if identity::is_required() && !self.peer.is_our_own() {
+            // Even without loopback trust, so that local health probes work. Such a peer is then not authenticated.
+            if identity::is_required() && !self.peer.is_local_owner() {
                 if refused.is_some() {
                     // It lasts until it has heard that.
                     let (stream, peer) = (Stream::Plain(stream), self.peer.in_the_open());
@@ -325,6 +381,9 @@ impl Guarded {
             Ok(stream) => {
                 let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
                 let peer = self.peer.certified(shown);
+                if shown.is_some() {
+                    peer.mark_authenticated();
+                }
                 Some(Self { stream: Stream::Tls(Box::new(stream)), term: None, peer, ..self })
             }
             Err(error) => {
@@ -352,6 +411,7 @@ impl AsyncRead for Guarded {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check_eviction(context)?;
         if !self.unread.is_empty() {
             let now = self.unread.len().min(buffer.remaining());
             buffer.put_slice(&self.unread[..now]);
@@ -379,6 +439,7 @@ impl AsyncRead for Guarded {
 
 impl AsyncWrite for Guarded {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_eviction(context)?;
         either!(&mut self.stream, stream => Pin::new(stream).poll_write(context, bytes))
     }
 
@@ -387,6 +448,7 @@ impl AsyncWrite for Guarded {
         context: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_eviction(context)?;
         either!(&mut self.stream, stream => Pin::new(stream).poll_write_vectored(context, bytes))
     }
 
@@ -395,10 +457,12 @@ impl AsyncWrite for Guarded {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_eviction(context)?;
         either!(&mut self.stream, stream => Pin::new(stream).poll_flush(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_eviction(context)?;
         either!(&mut self.stream, stream => Pin::new(stream).poll_shutdown(context))
     }
 }
@@ -429,6 +493,7 @@ mod tests {
             clients.push(TcpStream::connect(address).await.unwrap());
         }
         let first = next(&mut incoming).await;
+        first.peer().mark_authenticated();
         let serving = tokio::spawn(async move { next(&mut incoming).await });
         for mut refused in clients.drain(1..) {
             assert!(matches!(refused.read(&mut [0; 1]).await, Ok(0) | Err(_)), "closed without a word");
@@ -440,6 +505,20 @@ mod tests {
         let mut byte = [0; 1];
         taken.read_exact(&mut byte).await.unwrap();
         assert_eq!(&byte, b"x");
+    }
+
+    #[tokio::test]
+    async fn an_idle_unauthenticated_connection_gives_way_to_a_new_one() {
+        let (mut incoming, address) = incoming(1, GREETING_TIME).await;
+        let mut idle = TcpStream::connect(address).await.unwrap();
+        idle.write_all(&[b'P'; GREETING_BYTES]).await.unwrap();
+        let mut held = next(&mut incoming).await;
+        held.read_exact(&mut [0; GREETING_BYTES]).await.unwrap();
+        let waiting = tokio::spawn(async move { held.read_u8().await });
+        let newcomer = TcpStream::connect(address).await.unwrap();
+        let taken = next(&mut incoming).await;
+        assert_eq!(taken.peer().ends().map(|(remote, _)| remote), newcomer.local_addr().ok());
+        assert_eq!(waiting.await.unwrap().unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }
 
     #[tokio::test]

@@ -19,7 +19,9 @@ use rustls::{ClientConfig, ServerConfig, crypto::CryptoProvider, sign::Certified
 use tokio_rustls::TlsAcceptor;
 use tonic::transport::{self, Channel};
 
-use super::{Endpoint, Expected, certificate_problem::Observed, plain, secured::Connector, trust::Trust};
+use super::{
+    Endpoint, Expected, certificate_problem::Observed, peer::needs_tls, plain, secured::Connector, trust::Trust,
+};
 use crate::{
     certificate::{Leaf, Member, Part},
     clock::wall_ms,
@@ -252,7 +254,7 @@ pub async fn anonymously<T>(work: impl Future<Output = T>) -> T {
 /// A gRPC channel that connects at first use and again after each loss. Each time with TLS if this process uses it by then and the
 /// other end is on another host, or the task that makes the channel is [`showing`] who it is.
 pub fn connect_lazy(endpoint: &transport::Endpoint, address: &Endpoint, expected: Expected) -> Channel {
-    let (is_showing, is_apart) = (SHOWING.try_with(|()| ()).is_ok(), !address.is_local());
+    let (is_showing, is_apart) = (SHOWING.try_with(|()| ()).is_ok(), needs_tls(address));
     let is_anonymous = ANONYMOUS.try_with(|()| ()).is_ok();
     let way = move || {
         let identity = current()?;
@@ -268,7 +270,7 @@ pub fn connect_lazy(endpoint: &transport::Endpoint, address: &Endpoint, expected
 
 /// How to speak to any process of the cluster at this address; none: in plain text.
 pub(super) fn config_for(address: &Endpoint) -> Option<ClientConfig> {
-    let identity = current().filter(|identity| !address.is_local() && identity.encryption >= Encryption::Use)?;
+    let identity = current().filter(|identity| needs_tls(address) && identity.encryption >= Encryption::Use)?;
     Some(secured(&identity.trust, Expected::ANYONE))
 }
 

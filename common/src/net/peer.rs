@@ -2,12 +2,17 @@
 //!
 //! The kernel knows the owner of each socket. A connection over the loopback has both of its ends here, so the owner of the
 //! other end can be asked for, and nobody but the kernel can say another one. That is how programs of the user who runs a
-//! cluster need no password on its host.
+//! cluster need no password on its host. A TCP relay that runs as root defeats this, so it can be [turned off](trust_loopback).
+//!
+//! Only a socket that a process still holds has an owner. Once it is closed the kernel reports inode 0 and often uid 0.
 
 use std::{
     fs, io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use rustix::{
@@ -20,6 +25,7 @@ use rustix::{
 };
 use rustls::pki_types::CertificateDer;
 
+use super::{Endpoint, slots::Ticket};
 use crate::certificate::{Member, Part};
 
 /// Netlink's header, `struct nlmsghdr`.
@@ -28,12 +34,33 @@ const HEADER_BYTES: usize = 16;
 const REQUEST_BYTES: usize = 56;
 /// Where `idiag_uid` is in the answer's `struct inet_diag_msg`.
 const OWNER_AT: usize = HEADER_BYTES + 64;
+/// Offset of `idiag_inode`.
+const INODE_AT: usize = HEADER_BYTES + 68;
+/// Offset of `idiag_state`.
+const STATE_AT: usize = HEADER_BYTES + 1;
+const TCP_LISTEN: u8 = 10;
 /// `SOCK_DIAG_BY_FAMILY`, for the request and for its answer.
 const BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
 /// The kernel answers at once. Never waited for without end, as a request waits with it.
 const PATIENCE: std::time::Duration = std::time::Duration::from_millis(200);
+
+static TRUSTS_LOOPBACK: AtomicBool = AtomicBool::new(true);
+
+/// Sets whether loopback connections of root and of this process's user count as authenticated. They do by default.
+pub fn trust_loopback(trust: bool) {
+    TRUSTS_LOOPBACK.store(trust, Ordering::Relaxed);
+}
+
+/// Whether connections to `address` use TLS once the process does. Without loopback trust, local ones need a certificate too.
+pub(super) fn needs_tls(address: &Endpoint) -> bool {
+    !address.is_local() || !trusts_loopback()
+}
+
+fn trusts_loopback() -> bool {
+    TRUSTS_LOOPBACK.load(Ordering::Relaxed)
+}
 
 /// The two ends of a connection.
 #[derive(Clone, Debug)]
@@ -48,12 +75,26 @@ pub struct Peer {
     member: Option<Member>,
     /// It speaks in plain text where TLS is required.
     in_the_open: bool,
+    /// The connection's slot at its listener.
+    ticket: Option<Ticket>,
 }
 
 impl Peer {
     /// Of a connection with these ends, as this process sees them.
     pub fn new(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
-        Self { remote, local, owner: Arc::default(), certified: false, member: None, in_the_open: false }
+        Self { remote, local, owner: Arc::default(), certified: false, member: None, in_the_open: false, ticket: None }
+    }
+
+    #[must_use]
+    pub(super) fn with_ticket(self, ticket: Ticket) -> Self {
+        Self { ticket: Some(ticket), ..self }
+    }
+
+    /// Records that the peer has authenticated, so a full listener no longer evicts its connection.
+    pub fn mark_authenticated(&self) {
+        if let Some(ticket) = &self.ticket {
+            ticket.mark_authenticated();
+        }
     }
 
     /// The same, which showed this certificate. It must have been verified.
@@ -102,8 +143,13 @@ impl Peer {
         self.remote.map(|remote| remote.ip().to_canonical())
     }
 
-    /// Whether the other end belongs to the user who runs this process, or to root, on this host.
+    /// Whether the other end is authenticated as root or as this process's user, on this host.
     pub fn is_our_own(&self) -> bool {
+        trusts_loopback() && self.is_local_owner()
+    }
+
+    /// Whether root or this process's user holds the other end, whether or not that counts as authentication.
+    pub(super) fn is_local_owner(&self) -> bool {
         let owner = *self.owner.get_or_init(|| {
             let (remote, local) = self.ends().filter(|(remote, _)| remote.ip().to_canonical().is_loopback())?;
             owner_of(remote, local)
@@ -111,18 +157,19 @@ impl Peer {
                     |error| tracing::warn!(%remote, %error, "the kernel does not say whose connection this is"),
                 )
                 .ok()
+                .flatten()
         });
         owner.is_some_and(|owner| owner == 0 || owner == process::geteuid().as_raw())
     }
 }
 
-/// The user whose process has the socket with the address `of` that is connected to `to`.
-fn owner_of(of: SocketAddr, to: SocketAddr) -> io::Result<u32> {
+/// The user whose process has the socket with the address `of` that is connected to `to`. `None` if no process has it.
+fn owner_of(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     // Some containers have no such netlink, and all have the file, which takes longer the more connections there are.
     ask_kernel(of, to).or_else(|_| search_table(of, to))
 }
 
-fn ask_kernel(of: SocketAddr, to: SocketAddr) -> io::Result<u32> {
+fn ask_kernel(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(SOCK_DIAG))?;
     sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(PATIENCE))?;
     sendto(&socket, &request(of, to), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
@@ -131,9 +178,12 @@ fn ask_kernel(of: SocketAddr, to: SocketAddr) -> io::Result<u32> {
     let answer = &answer[..length.min(answer.len())];
     // Anything else is an error: there is no such socket, say.
     let kind = answer.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
-    let owner = answer.get(OWNER_AT..OWNER_AT + 4).filter(|_| kind == Some(BY_FAMILY));
-    let owner = owner.and_then(|owner| owner.try_into().ok()).map(u32::from_ne_bytes);
-    owner.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
+    let word = |at: usize| answer.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes);
+    let (Some(BY_FAMILY), Some(owner), Some(inode)) = (kind, word(OWNER_AT), word(INODE_AT)) else {
+        return Err(io::ErrorKind::NotFound.into());
+    };
+    // If the connection is gone, the kernel's lookup falls back to a listener on the same port, which may be another user's.
+    Ok((inode != 0 && answer[STATE_AT] != TCP_LISTEN).then_some(owner))
 }
 
 /// Asks for one socket by both of its addresses.
@@ -166,12 +216,10 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-fn search_table(of: SocketAddr, to: SocketAddr) -> io::Result<u32> {
-    let mut found = None;
-    for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
-        found = found.or_else(|| owner_in(&fs::read_to_string(table).ok()?, of, to));
-    }
-    found.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
+fn search_table(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
+    // A kernel without IPv6 lacks the second table.
+    let ipv6 = || owner_in(&fs::read_to_string("/proc/net/tcp6").ok()?, of, to);
+    Ok(owner_in(&fs::read_to_string("/proc/net/tcp")?, of, to).or_else(ipv6))
 }
 
 /// From the text of `/proc/net/tcp` or `/proc/net/tcp6`.
@@ -180,7 +228,8 @@ fn owner_in(table: &str, of: SocketAddr, to: SocketAddr) -> Option<u32> {
     table.lines().skip(1).find_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let ends = (address(fields.next()?)?, address(fields.next()?)?);
-        if ends == wanted { fields.nth(4)?.parse().ok() } else { None }
+        let (owner, inode) = (fields.nth(4)?, fields.nth(1)?);
+        if ends == wanted && inode != "0" { owner.parse().ok() } else { None }
     })
 }
 
@@ -217,10 +266,27 @@ mod tests {
             let (ours, _theirs) = connected(host);
             let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
             let us = process::geteuid().as_raw();
-            assert_eq!(search_table(remote, local).unwrap(), us, "{host}, by the table");
-            assert_eq!(owner_of(remote, local).unwrap(), us, "{host}");
+            assert_eq!(search_table(remote, local).unwrap(), Some(us), "{host}, by the table");
+            assert_eq!(owner_of(remote, local).unwrap(), Some(us), "{host}");
             assert!(Peer::new(Some(remote), Some(local)).is_our_own());
         }
+    }
+
+    #[test]
+    fn a_closed_socket_has_no_owner() {
+        for host in ["127.0.0.1", "::1"] {
+            let (ours, theirs) = connected(host);
+            let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
+            drop(theirs);
+            assert_eq!(search_table(remote, local).unwrap(), None, "{host}, by the table");
+            assert!(!Peer::new(Some(remote), Some(local)).is_our_own(), "{host}");
+        }
+    }
+
+    #[test]
+    fn a_listener_on_the_port_of_a_vanished_peer_is_not_that_peer() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        assert!(!Peer::new(listener.local_addr().ok(), "127.0.0.1:1".parse().ok()).is_our_own());
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_common::net::Peer;
 use pflex_proto::status::{self, Reason};
 use tonic::{
     Code, Status,
@@ -73,6 +74,9 @@ where
             Ok(caller) => caller,
             Err(refusal) => return Box::pin(std::future::ready(Ok(refusal.into_http()))),
         };
+        if let Some(peer) = request.extensions().get::<Peer>().filter(|_| caller.role().is_some()) {
+            peer.mark_authenticated();
+        }
         let given = request.headers().get(TIMEOUT).and_then(|value| parse(value.to_str().ok()?));
         let deadline = given.and_then(|timeout| Instant::now().checked_add(timeout));
         let credential = caller.credential();

@@ -111,6 +111,21 @@ async fn connections_that_say_nothing_are_few_and_short() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_connections_that_greeted_give_way_to_callers() {
+    const SLOTS: usize = 20;
+    let cluster = Cluster::start_within(1, Limits { connections: SLOTS, ..Limits::default() }).await;
+    let api = cluster.ports()[0][0];
+    // A real client answers pings, so the server's keepalive never ends it.
+    let connect = async || AdminClient::connect(format!("http://{api}")).await.unwrap();
+    let mut idle = Vec::new();
+    for _ in 0..3 * SLOTS {
+        idle.push(connect().await);
+    }
+    connect().await.list_domains(ListRequest { stale: true, ..Default::default() }).await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody() {
     let cluster = Cluster::start(3).await;
     let before = cluster.status().await;

@@ -36,7 +36,7 @@ use self::{
     params::Params,
     route::Route,
 };
-use crate::web::{App, Browser};
+use crate::web::{App, Browser, Neighbour};
 pub(crate) use route::is_gateway_path;
 
 /// Enough for a group of 1,024 snapshots, or the ids of 10,000 volumes.
@@ -84,8 +84,13 @@ async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Resp
     // goscaleio sends some GETs with a body, which means nothing.
     let params = if head.method.is_safe() { Params::default() } else { Params::parse(&body)? };
     let (user, secret) = login::credentials(&head.headers).unwrap_or_default();
+    let admit = async || {
+        let call = logins.admit(&app, &secret).await?;
+        Neighbour::mark_authenticated(&head.extensions);
+        Result::Ok(call)
+    };
     let value = match route {
-        Route::Login => json!(logins.login(&app, user, secret, client.address).await?),
+        Route::Login => json!(logins.login(&app, user, secret.clone(), client.address).await?),
         Route::RestLogin => {
             let token = logins.login(&app, params.need("username")?, params.need("password")?, client.address).await?;
             let expires_in = token::LIFE_MS / 1_000;
@@ -93,12 +98,12 @@ async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Resp
         }
         Route::Logout => logins.logout(&app, &secret).await.map(|()| json!({}))?,
         Route::RestLogout => {
-            logins.logout(&app, &params.get("refresh_token")?.unwrap_or(secret)).await?;
+            logins.logout(&app, &params.get("refresh_token")?.unwrap_or_else(|| secret.clone())).await?;
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
-        Route::Version => logins.admit(&app, &secret).await.map(|_| json!(version))?,
-        Route::Read(query) => logins.admit(&app, &secret).await?.read(query, &params).await?,
-        Route::Change(change) => logins.admit(&app, &secret).await?.change(change, &params).await?,
+        Route::Version => admit().await.map(|_| json!(version))?,
+        Route::Read(query) => admit().await?.read(query, &params).await?,
+        Route::Change(change) => admit().await?.change(change, &params).await?,
     };
     Ok(Json(value).into_response())
 }

@@ -13,7 +13,7 @@ use tokio::sync::OwnedRwLockReadGuard;
 use super::session::{Session, Tokens};
 use crate::{
     cluster::{Caller, explain, is_logged_out},
-    web::{App, api::refused},
+    web::{App, Neighbour, api::refused},
 };
 
 /// What a page's own refreshes carry: they are no activity of its viewer.
@@ -101,7 +101,10 @@ impl FromRequestParts<Arc<App>> for Viewer {
         };
         let is_program = parts.uri.path().starts_with("/api/");
         match found {
-            Ok(Some(viewer)) => Ok(viewer),
+            Ok(Some(viewer)) => {
+                Neighbour::mark_authenticated(&parts.extensions);
+                Ok(viewer)
+            }
             Ok(None) if is_program => Err(refused(
                 StatusCode::UNAUTHORIZED,
                 "log in, or send a token of the cluster as `Authorization: Bearer`",

@@ -10,12 +10,12 @@ use std::{
 
 use axum::{
     extract::{ConnectInfo, FromRequestParts, connect_info::Connected},
-    http::{HeaderMap, HeaderValue, header, request::Parts},
+    http::{Extensions, HeaderMap, HeaderValue, header, request::Parts},
     response::Response,
     serve::{IncomingStream, Listener},
 };
 use futures::Stream as _;
-use pflex_common::net::{ConnectionLimits, Guarded, Incoming, incoming_within};
+use pflex_common::net::{ConnectionLimits, Guarded, Https, Incoming, Peer, incoming_within};
 use tokio::net::TcpListener;
 
 use super::App;
@@ -41,15 +41,29 @@ pub(super) async fn harden(mut response: Response) -> Response {
 }
 
 /// Who connected: a browser, or the proxy in front.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Neighbour {
     address: IpAddr,
     is_encrypted: bool,
+    peer: Peer,
+}
+
+impl Neighbour {
+    /// Keeps the connection of an authenticated request from being evicted when the port is full.
+    pub(crate) fn mark_authenticated(request: &Extensions) {
+        if let Some(ConnectInfo(neighbour)) = request.get::<ConnectInfo<Self>>() {
+            neighbour.peer.mark_authenticated();
+        }
+    }
 }
 
 impl Connected<IncomingStream<'_, Connections>> for Neighbour {
     fn connect_info(stream: IncomingStream<'_, Connections>) -> Self {
-        Self { address: stream.remote_addr().ip().to_canonical(), is_encrypted: stream.io().is_encrypted() }
+        Self {
+            address: stream.remote_addr().ip().to_canonical(),
+            is_encrypted: stream.io().is_encrypted(),
+            peer: stream.io().peer().clone(),
+        }
     }
 }
 
@@ -64,7 +78,7 @@ pub(crate) struct Browser {
 
 impl Browser {
     /// Anybody can write the header. Only the configured proxy is believed, and only the entry that it added itself: the last.
-    fn of(neighbour: Neighbour, proxy: Option<IpAddr>, headers: &HeaderMap) -> Self {
+    fn of(neighbour: &Neighbour, proxy: Option<IpAddr>, headers: &HeaderMap) -> Self {
         if proxy != Some(neighbour.address) {
             return Self { address: neighbour.address, is_secure: neighbour.is_encrypted };
         }
@@ -88,7 +102,7 @@ impl FromRequestParts<Arc<App>> for Browser {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Infallible> {
         let ConnectInfo(neighbour) =
             parts.extensions.get::<ConnectInfo<Neighbour>>().expect("the server is made with `Neighbour`");
-        Ok(Self::of(*neighbour, app.tls_proxy, &parts.headers))
+        Ok(Self::of(neighbour, app.tls_proxy, &parts.headers))
     }
 }
 
@@ -99,9 +113,12 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn of(listener: TcpListener, tls: Arc<rustls::ServerConfig>) -> std::io::Result<Self> {
+    pub(crate) fn of(listener: TcpListener, https: Https) -> std::io::Result<Self> {
         let address = listener.local_addr()?;
-        Ok(Self { incoming: incoming_within(listener, ConnectionLimits::of(MOST_CONNECTIONS)).or_tls(tls), address })
+        Ok(Self {
+            incoming: incoming_within(listener, ConnectionLimits::of(MOST_CONNECTIONS)).with_https(https),
+            address,
+        })
     }
 }
 
@@ -138,7 +155,8 @@ mod tests {
         let proxy = Some(ip("10.0.0.9"));
         let seen = |from: &str, proxy, said: &[&'static str]| {
             let headers = said.iter().map(|line| (FORWARDED_FOR.parse().unwrap(), HeaderValue::from_static(line)));
-            let browser = Browser::of(Neighbour { address: ip(from), is_encrypted: false }, proxy, &headers.collect());
+            let neighbour = Neighbour { address: ip(from), is_encrypted: false, peer: Peer::new(None, None) };
+            let browser = Browser::of(&neighbour, proxy, &headers.collect());
             (browser.address.to_string(), browser.is_secure)
         };
         let is = |address: &str, is_secure| (address.to_owned(), is_secure);

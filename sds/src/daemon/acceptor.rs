@@ -6,23 +6,23 @@ use bytes::Bytes;
 use pflex_common::{
     certificate::{Member, Part},
     frames::{FrameQueue, FrameReader},
-    net::data::{Leaving, accept_data, certified},
+    net::{
+        Slots,
+        data::{Leaving, accept_data, certified},
+    },
 };
 use pflex_proto::{
     data::{Hello, Peer, Refusal, RefusalCode},
     frame::FrameKind,
 };
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
-};
+use tokio::net::{TcpListener, TcpStream};
 use tracing::{debug, warn};
 
 use super::Server;
 use crate::worker::{Accepted, Command};
 
-/// Connections that have not greeted yet. 2,048 SDCs and 512 SDSs may come back at the same moment; whoever is beyond
-/// waits in the kernel's queue.
+/// Connections that have not greeted yet. 2,048 SDCs and 512 SDSs may come back at the same moment; one more
+/// evicts an older one.
 const MAX_UNGREETED: usize = 4096;
 /// A greeting is one small frame.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,14 +31,18 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Until the process ends.
 pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
-    let room = Arc::new(Semaphore::new(MAX_UNGREETED));
+    let slots = Slots::new(MAX_UNGREETED);
     loop {
-        let permit = Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
         match listener.accept().await {
             Ok((stream, peer)) => {
+                let Some(slot) = slots.take(peer.ip().to_canonical()) else { continue };
                 let server = Arc::clone(&server);
                 tokio::spawn(async move {
-                    match greet(&server, stream, permit).await {
+                    let greeted = tokio::select! {
+                        greeted = greet(&server, stream) => greeted,
+                        () = slot.ended() => Err(anyhow::anyhow!("evicted: too many connections have not greeted")),
+                    };
+                    match greeted {
                         Ok(()) => {}
                         // Somebody has to do something about it; the rest happens when processes come and go.
                         Err(error) if is_forbidden(&error) => {
@@ -71,7 +75,7 @@ fn speaks_for(member: &Member, greeted: &Peer) -> bool {
     (member.part, member.id) == (part, id.into())
 }
 
-async fn greet(server: &Server, stream: TcpStream, _permit: OwnedSemaphorePermit) -> anyhow::Result<()> {
+async fn greet(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
     let greeting = async {
         let mut reader = FrameReader::new(accept_data(stream).await?);
         let frame = reader.next().await?;

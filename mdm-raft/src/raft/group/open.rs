@@ -137,6 +137,10 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         (heard.clone(), told.clone(), returning.clone()),
         shared.clone(),
     );
+    let is_secured = {
+        let shared = shared.clone();
+        move || shared.read(crate::state::State::is_closed).1
+    };
     let serve = tonic::transport::Server::builder()
         // A peer that vanished without a word does not keep its connection, nor a flood of requests the memory.
         .http2_keepalive_interval(Some(KEEP_ALIVE))
@@ -147,7 +151,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         // Sets TCP_NODELAY, which the builder does only for listeners of its own: a reply held back by Nagle for the
         // peer's delayed acknowledgement costs 40 ms of every other round.
         .serve_with_incoming_shutdown(
-            incoming_within(listener, PEERS).of_the_cluster_only(),
+            incoming_within(listener, PEERS).of_the_cluster_only().refusing_other_users_while(is_secured),
             stop.clone().cancelled_owned(),
         );
     let server = runtime.handle().spawn(async move {

@@ -1,0 +1,234 @@
+//! The connection slots of a listener, and which connection is evicted when all are taken.
+//!
+//! A new connection is unauthenticated until its server says otherwise. When the listener is full, the newcomer evicts the oldest
+//! unauthenticated connection of the address that has the most of them. A host that leaks or floods connections therefore evicts
+//! its own, and an administrator's handshake from elsewhere completes. Authenticated connections are never evicted.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, HashMap},
+    fmt,
+    net::IpAddr,
+    pin::Pin,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::Context,
+};
+
+use rustix::process::{Resource, getrlimit};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+/// One listener's unauthenticated connections get at most a quarter of the process's file descriptors. An SDS has three
+/// listeners, and its stores need the rest.
+const DESCRIPTOR_SHARE: u64 = 4;
+
+/// The slots of one listener. Clones share them.
+#[derive(Clone)]
+pub struct Slots(Arc<Mutex<Table>>);
+
+/// One connection's slot, released on drop.
+#[derive(Debug)]
+pub struct Slot {
+    ticket: Ticket,
+    eviction: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+/// A handle to a [`Slot`] that does not keep it taken.
+#[derive(Clone, Debug)]
+pub(super) struct Ticket {
+    slots: Slots,
+    source: IpAddr,
+    number: u64,
+    /// Cancelled, under the table's lock, when the slot is evicted or released.
+    ended: CancellationToken,
+    authenticated: Arc<AtomicBool>,
+}
+
+#[derive(Default)]
+struct Table {
+    max_open: usize,
+    max_unauthenticated: usize,
+    open: usize,
+    unauthenticated: usize,
+    next_number: u64,
+    /// Unauthenticated connections, oldest first.
+    by_source: HashMap<IpAddr, BTreeMap<u64, CancellationToken>>,
+    /// One entry for each source. The last one is evicted next.
+    ranking: BTreeSet<Rank>,
+}
+
+/// A source's number of unauthenticated connections, the oldest of them, and the source.
+type Rank = (usize, Reverse<u64>, IpAddr);
+
+impl Slots {
+    /// For at most `max_open` connections.
+    pub fn new(max_open: usize) -> Self {
+        let share = getrlimit(Resource::Nofile).current.and_then(|max| usize::try_from(max / DESCRIPTOR_SHARE).ok());
+        Self::with_limits(max_open, share.unwrap_or(usize::MAX))
+    }
+
+    fn with_limits(max_open: usize, max_unauthenticated: usize) -> Self {
+        Self(Arc::new(Mutex::new(Table { max_open, max_unauthenticated, ..Table::default() })))
+    }
+
+    /// Whether the next connection evicts another one or is refused.
+    pub fn is_full(&self) -> bool {
+        self.table().is_full()
+    }
+
+    /// Takes a slot, by eviction if necessary. `None` if authenticated connections hold all of them.
+    pub fn take(&self, source: IpAddr) -> Option<Slot> {
+        let mut table = self.table();
+        if table.is_full() {
+            let &(_, Reverse(oldest), busiest) = table.ranking.last()?;
+            table.remove_unauthenticated(busiest, oldest)?.cancel();
+            table.open -= 1;
+        }
+        let (number, ended) = (table.next_number, CancellationToken::new());
+        table.next_number += 1;
+        table.open += 1;
+        table.update(source, |connections| connections.insert(number, ended.clone()));
+        let eviction = Box::pin(ended.clone().cancelled_owned());
+        Some(Slot {
+            ticket: Ticket { slots: self.clone(), source, number, ended, authenticated: Arc::default() },
+            eviction,
+        })
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for Slots {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Slots").finish_non_exhaustive()
+    }
+}
+
+impl Slot {
+    /// Completes when the slot is evicted or released. The holder must then close the connection.
+    pub fn ended(&self) -> WaitForCancellationFutureOwned {
+        self.ticket.ended.clone().cancelled_owned()
+    }
+
+    /// Whether the slot was evicted. If not, the task is woken when it is.
+    pub(super) fn poll_evicted(&mut self, context: &mut Context<'_>) -> bool {
+        !self.ticket.authenticated.load(Ordering::Relaxed) && self.eviction.as_mut().poll(context).is_ready()
+    }
+
+    pub(super) fn ticket(&self) -> Ticket {
+        self.ticket.clone()
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let Ticket { slots, source, number, ended, .. } = &self.ticket;
+        let mut table = slots.table();
+        if !ended.is_cancelled() {
+            ended.cancel();
+            table.remove_unauthenticated(*source, *number);
+            table.open -= 1;
+        }
+    }
+}
+
+impl Ticket {
+    /// Has no effect on a slot that was evicted already.
+    pub(super) fn mark_authenticated(&self) {
+        // Servers call this for every request, so the usual case takes no lock.
+        if !self.authenticated.load(Ordering::Relaxed)
+            && self.slots.table().remove_unauthenticated(self.source, self.number).is_some()
+        {
+            self.authenticated.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Table {
+    const fn is_full(&self) -> bool {
+        self.open >= self.max_open || self.unauthenticated >= self.max_unauthenticated
+    }
+
+    fn remove_unauthenticated(&mut self, source: IpAddr, number: u64) -> Option<CancellationToken> {
+        self.update(source, |connections| connections.remove(&number))
+    }
+
+    /// Changes one source's unauthenticated connections, and keeps the count and the ranking in step.
+    fn update<T>(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, CancellationToken>) -> T) -> T {
+        let rank = |connections: &BTreeMap<u64, CancellationToken>| {
+            connections.keys().next().map(|oldest| (connections.len(), Reverse(*oldest), source))
+        };
+        let mut connections = self.by_source.remove(&source).unwrap_or_default();
+        if let Some(before) = rank(&connections) {
+            self.ranking.remove(&before);
+            self.unauthenticated -= connections.len();
+        }
+        let result = change(&mut connections);
+        if let Some(after) = rank(&connections) {
+            self.ranking.insert(after);
+            self.unauthenticated += connections.len();
+            self.by_source.insert(source, connections);
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take(slots: &Slots, host: u8) -> Slot {
+        slots.take([192, 0, 2, host].into()).unwrap()
+    }
+
+    fn evicted<const N: usize>(slots: [&Slot; N]) -> [bool; N] {
+        slots.map(|slot| slot.ticket.ended.is_cancelled())
+    }
+
+    #[test]
+    fn a_flood_evicts_its_own_connections() {
+        let slots = Slots::with_limits(4, 4);
+        let admin = take(&slots, 1);
+        let flood: Vec<_> = (0..100).map(|_| take(&slots, 2)).collect();
+        assert_eq!(evicted([&admin, &flood[0], &flood[96], &flood[97], &flood[99]]), [false, true, true, false, false]);
+        drop((admin, flood));
+        let table = slots.table();
+        assert_eq!((table.open, table.unauthenticated, table.by_source.len(), table.ranking.len()), (0, 0, 0, 0));
+    }
+
+    #[test]
+    fn among_equal_sources_the_oldest_connection_is_evicted() {
+        let slots = Slots::with_limits(3, 3);
+        let taken = [2, 1, 3, 4].map(|host| take(&slots, host));
+        assert_eq!(evicted(taken.each_ref()), [true, false, false, false]);
+    }
+
+    #[test]
+    fn authenticated_connections_are_never_evicted() {
+        let slots = Slots::with_limits(2, 2);
+        let (first, second) = (take(&slots, 1), take(&slots, 1));
+        first.ticket.mark_authenticated();
+        let third = take(&slots, 1);
+        assert_eq!(evicted([&first, &second]), [false, true]);
+        second.ticket.mark_authenticated();
+        assert!(!second.ticket.authenticated.load(Ordering::Relaxed), "too late");
+        third.ticket.mark_authenticated();
+        drop(second);
+        assert!(slots.take([192, 0, 2, 1].into()).is_none());
+        drop(first);
+        assert!(!slots.is_full());
+    }
+
+    #[test]
+    fn the_descriptor_share_limits_only_unauthenticated_connections() {
+        let slots = Slots::with_limits(10, 1);
+        let known = take(&slots, 1);
+        known.ticket.mark_authenticated();
+        let (older, newer) = (take(&slots, 1), take(&slots, 1));
+        assert_eq!(evicted([&known, &older, &newer]), [false, true, false]);
+    }
+}
