@@ -67,6 +67,13 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
     assert_eq!(greeted_as(0), "NBDMAGIC");
     assert_eq!(greeted_as(ANOTHER_USER), "");
 
+    // So does a gRPC server. The Raft port has no logins, and this cluster no TLS.
+    let raft_answers = |user: u32| {
+        let hear = format!("exec 3<>/dev/tcp/127.0.0.1/{} && head -c 1 <&3", cluster.at(8002).port());
+        !Command::new("bash").args(["-c", &hear]).uid(user).output().unwrap().stdout.is_empty()
+    };
+    assert!(raft_answers(0) && !raft_answers(ANOTHER_USER));
+
     let made = cluster.with_stdin("user create alice --role monitor --password-stdin", "correct horse\n");
     assert_eq!(made.status.code(), Some(0), "{}", stderr(&made));
     assert_eq!(run(None, "login alice --password-stdin", "wrong horse\n").0, 5);
@@ -91,6 +98,7 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
         "volume clone demo@a copy",
         "volume resize demo --size 4MiB --yes",
         "volume flatten demo",
+        "log-level off --of sds1",
         "volume export demo@a",
         "schedule set daily --keep 1",
         "schedule assign daily demo",

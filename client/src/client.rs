@@ -199,6 +199,7 @@ fn run_control(Config { sdc, tls, .. }: Config, embedding: Embedding, shutdown: 
         Ok(runtime) => runtime,
         Err(error) => return Error::io("start the control thread", &error),
     };
+    telemetry::logs::report_changes_to(sdc.mdm.clone(), pflex_proto::pb::ComponentKind::Sdc, sdc.name.clone());
     let outcome = runtime.block_on(async {
         pflex_credentials::maintain("sdc", sdc.name.clone(), sdc.mdm.clone(), Some(&sdc.data_dir), tls.as_ref());
         daemon::run_embedded(sdc, embedding, shutdown).await

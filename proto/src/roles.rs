@@ -97,7 +97,17 @@ const TABLE: &[(Need, &[&str])] = &[
             "Joining/Reissue",
         ],
     ),
-    (Need::Component, &["Discovery/Register", "Liveness/Report", "Liveness/Leave", "Joining/Renew", "Joining/Follow"]),
+    (
+        Need::Component,
+        &[
+            "Discovery/Register",
+            "Liveness/Report",
+            "Liveness/Leave",
+            "LogFilters/Report",
+            "Joining/Renew",
+            "Joining/Follow",
+        ],
+    ),
     (
         Need::Server,
         &[
@@ -155,6 +165,7 @@ const TABLE: &[(Need, &[&str])] = &[
             "Snapshots/ListSchedules",
             "SdsManagement/Stats",
             "SdcManagement/Stats",
+            "LogFilters/Show",
             "Users/CreateLoginCode",
             // One's own password; the others' take an administrator, which the method itself sees to.
             "Users/ChangeUser",
@@ -210,6 +221,7 @@ const TABLE: &[(Need, &[&str])] = &[
             "Cluster/TransferLeader",
             "Cluster/Snapshot",
             "Process/LogFilter",
+            "LogFilters/Set",
         ],
     ),
     (

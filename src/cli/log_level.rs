@@ -1,11 +1,15 @@
-//! `pflex log-level`: which log lines each process writes, asked of the processes themselves and changed while they run.
+//! `pflex log-level`: which log lines each process writes, changed while it runs.
+//!
+//! Requests go through an MDM, which checks the caller's role. If no MDM can forward one, the process is asked directly, and then
+//! accepts a change only from the cluster's owner.
 
 use std::time::Duration;
 
 use futures::future;
 use pflex_common::net::Endpoint;
 use pflex_proto::pb::{
-    Addresses, LogFilterReply, LogFilterRequest, admin_client::AdminClient, process_client::ProcessClient,
+    Addresses, ComponentKind, LogFilterRequest, ProcessLogFilterRequest, admin_client::AdminClient,
+    log_filters_client::LogFiltersClient, process_client::ProcessClient,
 };
 
 use super::{Target, Tool, names::all};
@@ -23,7 +27,8 @@ const STALE: Freshness = Freshness::Stale;
 #[derive(clap::Args, Clone, Debug)]
 #[command(
     after_help = "A filter is a level (error, warn, info, debug, trace), or several with the parts that they are \
-    for. It holds until the process ends; PFLEX_LOG is the one from the start.\n\n\
+    for. It holds until the process ends; PFLEX_LOG is the one from the start. \
+    A change needs the role operator and is recorded as an event.\n\n\
     Examples:\n  pflex log-level\n  pflex log-level debug --of sds1\n  pflex log-level info,pflex_mdm=debug\n  pflex log-level --reset"
 )]
 pub(super) struct Args {
@@ -40,6 +45,7 @@ pub(super) struct Args {
 }
 
 struct Process {
+    kind: ComponentKind,
     name: String,
     address: String,
 }
@@ -55,14 +61,15 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
         }
     }
     let filter = if args.reset { Some(String::new()) } else { args.filter };
-    let request = LogFilterRequest { filter };
-    let answers = future::join_all(processes.iter().map(|process| ask_process(process, &session, &request))).await;
+    let answers =
+        future::join_all(processes.iter().map(|process| ask_process(process, &session, filter.as_deref()))).await;
     // A filter that one refuses all refuse; one that does not answer is a row that says so.
     let mut rows = Vec::new();
     for (process, answer) in processes.iter().zip(answers) {
         let (filter, why) = match answer {
-            Ok(reply) => (Value::from(reply.filter), String::new()),
+            Ok(filter) => (Value::from(filter), String::new()),
             Err(failure) if failure.exit() == Exit::Usage => return Err(failure),
+            Err(failure) if failure.exit() == Exit::NotAllowed && filter.is_some() => return Err(failure),
             Err(failure) => (Value::Null, failure.to_string()),
         };
         let row = Record::new(&process.name).column("process", "PROCESS", &process.name);
@@ -73,31 +80,63 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
 
 async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
     let members = super::cluster::fetch(session, STALE).await?.members;
-    let process = |name: String, addresses: Option<Addresses>, port: fn(Addresses) -> String| Process {
+    let process = |kind, name: String, addresses: Option<Addresses>, port: fn(Addresses) -> String| Process {
+        kind,
         name,
         address: addresses.map(port).unwrap_or_default(),
     };
-    let mdms = members.into_iter().map(|mdm| process(format!("mdm{}", mdm.id), mdm.addresses, |at| at.api));
+    let mdms = members
+        .into_iter()
+        .map(|mdm| process(ComponentKind::Mdm, format!("mdm{}", mdm.id), mdm.addresses, |at| at.api));
     let servers = ask!(session, "list SDSs", STALE, AdminClient.list_sds(all(STALE)))?.sds;
-    let servers =
-        servers.into_iter().filter_map(|row| row.sds).map(|sds| process(sds.name, sds.addresses, |at| at.control));
+    let servers = servers
+        .into_iter()
+        .filter_map(|row| row.sds)
+        .map(|sds| process(ComponentKind::Sds, sds.name, sds.addresses, |at| at.control));
     let clients = ask!(session, "list SDCs", STALE, AdminClient.list_sdcs(all(STALE)))?.sdcs;
-    let clients =
-        clients.into_iter().filter_map(|row| row.sdc).map(|sdc| process(sdc.name, sdc.addresses, |at| at.control));
+    let clients = clients
+        .into_iter()
+        .filter_map(|row| row.sdc)
+        .map(|sdc| process(ComponentKind::Sdc, sdc.name, sdc.addresses, |at| at.control));
     Ok(mdms.chain(servers).chain(clients).collect())
 }
 
-async fn ask_process(
-    Process { name, address }: &Process,
+/// Returns the filter of a process, after changing it to `filter` if that is given.
+async fn ask_process(process: &Process, session: &Session, filter: Option<&str>) -> Result<String, Failure> {
+    let what = format!("ask {}", process.name);
+    let request = ProcessLogFilterRequest {
+        kind: process.kind.into(),
+        name: process.name.clone(),
+        filter: filter.unwrap_or_default().to_owned(),
+    };
+    // Any member answers these. `Linearizable` only selects the retries that give a slow process more time.
+    let forwarded = match filter {
+        Some(_) => ask!(session, &what, Freshness::Linearizable, LogFiltersClient.set(request)),
+        None => ask!(session, &what, Freshness::Linearizable, LogFiltersClient.show(request)),
+    };
+    let not_forwarded = match forwarded {
+        Ok(reply) if reply.unreachable.is_empty() => return Ok(reply.filter),
+        Ok(reply) => Failure::new(Exit::Unreachable, format!("{what}: {}", reply.unreachable)),
+        Err(failure) if failure.is_of_an_unknown_method() => return ask_directly(process, session, filter).await,
+        Err(failure) if matches!(failure.exit(), Exit::Usage | Exit::NotAllowed) => return Err(failure),
+        Err(failure) => failure,
+    };
+    let answer = ask_directly(process, session, filter).await;
+    answer.map_err(|failure| if failure.exit() == Exit::Usage { failure } else { not_forwarded })
+}
+
+async fn ask_directly(
+    Process { name, address, .. }: &Process,
     session: &Session,
-    request: &LogFilterRequest,
-) -> Result<LogFilterReply, Failure> {
+    filter: Option<&str>,
+) -> Result<String, Failure> {
     let what = format!("ask {name}");
     let endpoint = address.parse::<Endpoint>();
     let endpoint = endpoint.map_err(|_| Failure::new(Exit::Unreachable, format!("{what}: it has not registered")))?;
     let mut client = ProcessClient::new(endpoint.channel());
-    match tokio::time::timeout(LIMIT, client.log_filter(session.trace().carry(request.clone()))).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner).map_err(|status| Failure::status(what, status)),
+    let request = LogFilterRequest { filter: filter.map(ToOwned::to_owned), requested_by: String::new() };
+    match tokio::time::timeout(LIMIT, client.log_filter(session.trace().carry(request))).await {
+        Ok(answer) => answer.map(|reply| reply.into_inner().filter).map_err(|status| Failure::status(what, status)),
         Err(_) => Err(Failure::new(Exit::TimedOut, format!("{what}: no answer from {address}"))),
     }
 }

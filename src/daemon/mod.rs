@@ -21,6 +21,7 @@ use pflex_common::{
     shutdown::{self, Shutdown},
     telemetry::{self, Telemetry},
 };
+use pflex_proto::pb::ComponentKind;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
@@ -207,6 +208,8 @@ fn serve<E: Error + Send + Sync + 'static>(
         return Ok(());
     }
     let kind = settings.kind;
+    let component = ComponentKind::from_str_name(&format!("COMPONENT_KIND_{}", kind.to_uppercase()));
+    telemetry::logs::report_changes_to(settings.mdms(), component.unwrap_or_default(), name.clone());
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_name(kind)
         .enable_all()

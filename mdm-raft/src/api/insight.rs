@@ -126,7 +126,7 @@ fn event_message(event: &Event, object: &str) -> pb::Event {
         Some(part) => (&part.kind, &part.object, &part.what),
         None => (&event.kind, &event.object, &event.what),
     };
-    pb::Event {
+    super::log_filter::decode_event(pb::Event {
         revision: event.revision.get(),
         log_time_ms: event.at.get(),
         at_ms: event.at_wall_ms,
@@ -135,7 +135,7 @@ fn event_message(event: &Event, object: &str) -> pb::Event {
         object: object.clone(),
         what: what.clone(),
         who: event.who.clone(),
-    }
+    })
 }
 
 fn cause_message(state: &State, cause: crate::state::Cause) -> pb::Cause {

@@ -22,6 +22,7 @@ mod insight;
 mod joining;
 mod lists;
 mod liveness;
+mod log_filter;
 mod map;
 mod membership;
 mod passwords;
@@ -51,17 +52,16 @@ pub use cuts::VolumeUsage;
 pub use map::MapFeed;
 use map::MapService;
 
-use pflex_common::telemetry::logs;
 use pflex_proto::{
     pb::{
         admin_server::AdminServer, cluster_server::ClusterServer, cuts_server::CutsServer,
         discovery_server::DiscoveryServer, insight_server::InsightServer, joining_server::JoiningServer,
-        lists_server::ListsServer, liveness_server::LivenessServer, placement_server::PlacementServer,
-        properties_server::PropertiesServer, recovery_server::RecoveryServer,
-        refused_tokens_server::RefusedTokensServer, relocation_server::RelocationServer,
-        sessions_server::SessionsServer, snapshots_server::SnapshotsServer, tokens_server::TokensServer,
-        topology_server::TopologyServer, users_server::UsersServer, vitals_server::VitalsServer,
-        work_server::WorkServer,
+        lists_server::ListsServer, liveness_server::LivenessServer, log_filters_server::LogFiltersServer,
+        placement_server::PlacementServer, process_server::ProcessServer, properties_server::PropertiesServer,
+        recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer,
+        relocation_server::RelocationServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
+        tokens_server::TokensServer, topology_server::TopologyServer, users_server::UsersServer,
+        vitals_server::VitalsServer, work_server::WorkServer,
     },
     roles,
 };
@@ -126,11 +126,12 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         RecoveryServer: LIST_BYTES,
         ClusterServer: SMALL_BYTES,
         UsersServer: SMALL_BYTES,
+        ProcessServer: SMALL_BYTES,
+        LogFiltersServer: SMALL_BYTES,
         JoiningServer: SMALL_BYTES
     );
     reporter.set_serving::<MapService>().await;
     routes.add_service(InterceptedService::new(Gate::new(MapService(api.clone()), api.clone()), api.guard()));
-    routes.add_service(InterceptedService::new(Gate::new(logs::service(), api.clone()), api.guard()));
     // Behind the gate, too: nothing of this port answers in plain text where TLS is required.
     routes.add_service(Gate::new(health, api.clone()));
     routes.add_service(Gate::new(reflection, api.clone()));

@@ -3,6 +3,7 @@
 //! A line that belongs to a request has the id of its trace. A place in the code that says the same all the time is cut short,
 //! and what was left out is counted ([`limit`]).
 
+mod audit;
 pub(super) mod bridge;
 mod format;
 mod limit;
@@ -19,9 +20,10 @@ use super::{
     export::{Queue, Record},
     metrics::Table,
 };
+pub use audit::report_changes_to;
 use format::WithTrace;
 use limit::Limit;
-pub use service::{ThisProcess, service};
+pub use service::{ThisProcess, answer, service};
 
 /// What is written if nobody says anything else.
 const DEFAULT: &str = "info,openraft=warn";
@@ -96,17 +98,22 @@ pub fn filter() -> Result<String, FilterError> {
     handle.with_current(ToString::to_string).map_err(|_gone| FilterError::Fixed)
 }
 
-/// From now on these lines are written; an empty filter is the one from the start.
-///
-/// # Errors
-/// See [`FilterError`]; then nothing has changed.
-pub fn set_filter(filter: &str) -> Result<(), FilterError> {
+/// Installs a filter and returns its normalised text. An empty filter is the one from the start.
+fn set_filter(filter: &str, requested_by: &str) -> Result<String, FilterError> {
     let handle = FILTER.get().ok_or(FilterError::Fixed)?;
     let parsed = if filter.is_empty() { from_environment().0 } else { parse(filter)? };
     let said = parsed.to_string();
+    let announce = || tracing::warn!(filter = said, requested_by, "the log filter is changed");
+    // Before the change if possible, because the new filter may be `off`.
+    let is_logging = tracing::enabled!(tracing::Level::WARN);
+    if is_logging {
+        announce();
+    }
     handle.reload(parsed).map_err(|_gone| FilterError::Fixed)?;
-    tracing::warn!(filter = said, "from now on other lines are logged");
-    Ok(())
+    if !is_logging {
+        announce();
+    }
+    Ok(said)
 }
 
 #[cfg(test)]

@@ -9,30 +9,89 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{FilterError, filter, set_filter};
+use super::{FilterError, audit, filter, set_filter};
+use crate::{
+    certificate::Part,
+    net::{Peer, identity},
+};
 
 /// See [`Process`].
 #[derive(Clone, Copy, Debug)]
 pub struct ThisProcess;
 
-/// To be added to a server that only administrators reach.
+/// For the control port of an SDS or SDC. Anybody may read the filter, like the metrics. These processes know no users or roles,
+/// so people change it through an MDM.
 pub fn service() -> ProcessServer<ThisProcess> {
     ProcessServer::new(ThisProcess)
+}
+
+/// Returns the filter, after changing it to `new_filter` if that is given. The caller has checked the rights.
+///
+/// # Errors
+/// When the filter does not parse, or this process's logger is not ours.
+pub async fn answer(new_filter: Option<String>, requested_by: String) -> Result<LogFilterReply, Status> {
+    let refused = |error: FilterError| {
+        let reason = match error {
+            FilterError::Unreadable { .. } => Reason::Invalid,
+            FilterError::Fixed => Reason::Precondition,
+        };
+        status::status(reason, error.to_string())
+    };
+    if let Some(new_filter) = new_filter {
+        audit::report(set_filter(&new_filter, &requested_by).map_err(refused)?, requested_by).await;
+    }
+    Ok(LogFilterReply { filter: filter().map_err(refused)? })
 }
 
 #[tonic::async_trait]
 impl Process for ThisProcess {
     async fn log_filter(&self, request: Request<LogFilterRequest>) -> Result<Response<LogFilterReply>, Status> {
-        let refused = |error: FilterError| {
-            let reason = match error {
-                FilterError::Unreadable { .. } => Reason::Invalid,
-                FilterError::Fixed => Reason::Precondition,
-            };
-            status::status(reason, error.to_string())
-        };
-        if let Some(filter) = request.into_inner().filter {
-            set_filter(&filter).map_err(refused)?;
+        let peer = request.extensions().get::<Peer>().cloned().unwrap_or_else(|| Peer::new(None, None));
+        let LogFilterRequest { filter, requested_by } = request.into_inner();
+        let caller = peer.address().map_or_else(|| "a caller".to_owned(), |address| format!("a caller from {address}"));
+        // A cluster that spans hosts without TLS cannot be secured, so everybody is its administrator.
+        let is_open = !identity::is_required() && audit::has_remote_mdm();
+        if filter.is_some() && !is_open && !is_mdm_or_owner(&peer) {
+            tracing::warn!("{caller} was refused a change of the log filter");
+            let what = "only an MDM, or this process's user on its host, may change its log filter; use `pflex log-level` \
+                        with the role operator";
+            return Err(status::status(Reason::NotAllowed, what));
         }
-        Ok(Response::new(LogFilterReply { filter: filter().map_err(refused)? }))
+        answer(filter, if requested_by.is_empty() { caller } else { requested_by }).await.map(Response::new)
+    }
+}
+
+/// Certificates of an operator's own CA name no role, so each of them counts.
+fn is_mdm_or_owner(peer: &Peer) -> bool {
+    peer.member().map_or_else(|| peer.is_of_the_cluster(), |member| member.part == Part::Mdm)
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::ids::ClusterId;
+    use rcgen::{CertificateParams, KeyPair, SanType};
+
+    use super::*;
+    use crate::certificate::Member;
+
+    async fn is_refused(peer: Peer, filter: Option<&str>) -> bool {
+        let mut request = Request::new(LogFilterRequest { filter: filter.map(Into::into), ..Default::default() });
+        request.extensions_mut().insert(peer);
+        ThisProcess.log_filter(request).await.is_err_and(|error| status::reason(&error) == Some(Reason::NotAllowed))
+    }
+
+    #[tokio::test]
+    async fn a_remote_peer_needs_the_certificate_of_an_mdm_to_change_the_filter() {
+        let remote = || Peer::new("192.0.2.1:1".parse().ok(), "192.0.2.2:9100".parse().ok());
+        assert!(is_refused(remote(), Some("off")).await);
+        assert!(!is_refused(remote(), None).await, "reading needs no rights");
+        for part in [Part::Mdm, Part::Sds, Part::Sdc, Part::Mgmt] {
+            let name = Member { cluster: ClusterId::default(), part, id: 1 }.to_string();
+            let mut params = CertificateParams::default();
+            params.subject_alt_names = vec![SanType::URI(name.try_into().unwrap())];
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            let refused = is_refused(remote().certified(Some(certificate.der())), Some("info")).await;
+            assert_eq!(refused, part != Part::Mdm, "{part}");
+        }
     }
 }

@@ -1,0 +1,159 @@
+//! Log filters: this member's own, those of other processes, and the events about their changes.
+//!
+//! Only MDMs know users and roles, so a member checks the caller's role and forwards the request under its own identity.
+//!
+//! A change is stored as an entry of `NoteRefusals` with a fixed prefix, and gets its own kind when events are listed. A new Raft
+//! command would be refused during a rolling upgrade and would prevent a downgrade afterwards, and these are the very times at
+//! which operators turn on debug logs.
+
+use std::time::Duration;
+
+use pflex_common::{
+    certificate::Part,
+    net::{Endpoint, Expected},
+    registration::quoted,
+    telemetry::logs,
+};
+use pflex_proto::{
+    pb::{
+        self, ComponentKind, LogFilterReply, LogFilterRequest, ProcessLogFilterReply, ProcessLogFilterRequest,
+        ReportLogFilterReply, ReportLogFilterRequest, log_filters_server::LogFilters, process_client::ProcessClient,
+        process_server::Process,
+    },
+    status::{self, Reason},
+};
+use tonic::{Request, Response, Status};
+
+use super::{
+    Api,
+    access::{Caller, Who},
+    error,
+    joining::part,
+};
+use crate::command::{Body, proto};
+
+/// Shorter than a client's second attempt, so that it learns which process hangs.
+const FORWARD_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Of a filter, and of a requester's name. Both together fit into the text of an event at four bytes a character.
+const MAX_CHARS: usize = 120;
+const EVENT_KIND: &str = "log.filter";
+/// What applying `NoteRefusals` puts before the text.
+const STORED_PREFIX: &str = "was refused: ";
+/// No real refusal begins with this.
+const CHANGE_PREFIX: &str = "log filter set to ";
+/// Separates the filter from the requester. [`shortened`] removes it from both.
+const SEPARATOR: char = '\t';
+
+#[tonic::async_trait]
+impl Process for Api {
+    async fn log_filter(&self, request: Request<LogFilterRequest>) -> Result<Response<LogFilterReply>, Status> {
+        let LogFilterRequest { filter, requested_by } = request.into_inner();
+        let caller = Caller::of_request();
+        // A user must not act under another name.
+        let is_forwarded = !requested_by.is_empty() && !matches!(caller.who, Who::Known(_));
+        logs::answer(filter, if is_forwarded { requested_by } else { name_of(&caller) }).await.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl LogFilters for Api {
+    async fn show(&self, request: Request<ProcessLogFilterRequest>) -> Result<Response<ProcessLogFilterReply>, Status> {
+        let request = request.into_inner();
+        self.forward_log_filter(request.kind(), &request.name, None).await.map(Response::new)
+    }
+
+    async fn set(&self, request: Request<ProcessLogFilterRequest>) -> Result<Response<ProcessLogFilterReply>, Status> {
+        let request = request.into_inner();
+        self.forward_log_filter(request.kind(), &request.name, Some(request.filter.clone())).await.map(Response::new)
+    }
+
+    async fn report(&self, request: Request<ReportLogFilterRequest>) -> Result<Response<ReportLogFilterReply>, Status> {
+        let request = request.into_inner();
+        self.leading()?;
+        self.registers_as_itself(request.kind(), &request.name)?;
+        let object = self.look(|state| match part(request.kind())? {
+            Part::Mdm => Some(format!("mdm {}", shortened(&request.name))),
+            Part::Sds => Some(format!("sds {}", state.sds_registering_as(&request.name)?.name)),
+            Part::Sdc => Some(format!("sdc {}", state.sdc_registering_as(&request.name)?.name)),
+            Part::Mgmt => None,
+        });
+        let who = object.ok_or_else(|| error::not_found("process", &quoted(&request.name)))?;
+        let what =
+            format!("{CHANGE_PREFIX}{}{SEPARATOR}{}", shortened(&request.filter), shortened(&request.requested_by));
+        let callers = vec![proto::RefusedCaller { who, what, times: 1 }];
+        self.propose(None, Body::NoteRefusals(proto::NoteRefusals { callers })).await?;
+        Ok(Response::new(ReportLogFilterReply {}))
+    }
+}
+
+impl Api {
+    async fn forward_log_filter(
+        &self,
+        kind: ComponentKind,
+        name: &str,
+        filter: Option<String>,
+    ) -> Result<ProcessLogFilterReply, Status> {
+        let unreachable = |why: String| Ok(ProcessLogFilterReply { filter: String::new(), unreachable: why });
+        let found = part(kind).and_then(|part| Some((part, self.log_filter_address(part, name)?)));
+        let Some((part, (id, address))) = found else {
+            return unreachable("it has not registered".to_owned());
+        };
+        let endpoint: Endpoint =
+            address.parse().map_err(|error| status::status(Reason::Internal, format!("{error}")))?;
+        let is_local = |address: &str| address.parse().is_ok_and(|endpoint: Endpoint| endpoint.is_local());
+        // That address would lead to another process on this member's host.
+        if endpoint.is_local() && !is_local(&self.addresses().api) {
+            return unreachable(format!("it listens on {endpoint}; run the command on its host"));
+        }
+        let request = LogFilterRequest { filter, requested_by: name_of(&Caller::of_request()) };
+        let mut client = ProcessClient::new(endpoint.channel_to(Expected::exactly(part, id)));
+        match tokio::time::timeout(FORWARD_TIMEOUT, client.log_filter(request)).await {
+            Ok(Ok(reply)) => {
+                Ok(ProcessLogFilterReply { filter: reply.into_inner().filter, unreachable: String::new() })
+            }
+            Ok(Err(error)) if status::reason(&error) == Some(Reason::Invalid) => {
+                Err(status::status(Reason::Invalid, error.message()))
+            }
+            Ok(Err(error)) => unreachable(format!("the MDM's request to {endpoint} failed: {}", error.message())),
+            Err(_) => unreachable(format!("the MDM got no answer from {endpoint}")),
+        }
+    }
+
+    /// The id of a process, and where it serves [`Process`].
+    fn log_filter_address(&self, part: Part, name: &str) -> Option<(u64, String)> {
+        match part {
+            Part::Mdm => {
+                let member = self.group().status().members.into_iter().find(|(id, _)| name == format!("mdm{id}"));
+                member.map(|(id, node)| (id.get(), node.api_address))
+            }
+            Part::Sds => self.look(|state| {
+                let sds = state.all_sds().find(|sds| sds.name == name)?;
+                Some((sds.id.get().into(), sds.registration.as_ref()?.addresses.control.clone()))
+            }),
+            Part::Sdc => self.look(|state| {
+                let sdc = state.all_sdcs().find(|sdc| sdc.name == name)?;
+                Some((sdc.id.get().into(), sdc.registration.as_ref()?.addresses.control.clone()))
+            }),
+            Part::Mgmt => None,
+        }
+    }
+}
+
+/// Gives a stored filter change its own kind and requester. Other events pass unchanged.
+pub(super) fn decode_event(event: pb::Event) -> pb::Event {
+    let text = event.what.strip_prefix(STORED_PREFIX).filter(|text| text.starts_with(CHANGE_PREFIX));
+    let Some((what, who)) = text.and_then(|text| text.split_once(SEPARATOR)) else { return event };
+    pb::Event { kind: EVENT_KIND.to_owned(), what: what.to_owned(), who: who.to_owned(), ..event }
+}
+
+fn name_of(caller: &Caller) -> String {
+    match caller.who {
+        Who::Known(_) | Who::Process { .. } => caller.name(String::new()),
+        Who::Host => format!("the cluster's owner from {}", caller.from),
+        Who::Anybody | Who::Stranger => format!("a caller from {}", caller.from),
+    }
+}
+
+fn shortened(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(MAX_CHARS).collect()
+}
