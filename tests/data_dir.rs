@@ -48,6 +48,11 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
     }
     assert!(cluster.expect(0, "status").contains("is the right file system mounted"));
     assert!(cluster.expect(0, "event list -o json").contains("device.refused"));
+    // Servers without an open device confirm maps too. Otherwise the unmap would fail: their tokens outlast its timeout.
+    cluster.expect(0, "volume create other --size 1MiB");
+    cluster.expect(0, "volume map other sdc1 --wait");
+    let unmapped = cluster.run("volume unmap other sdc1 --yes", &[]);
+    assert!(unmapped.status.success(), "{}", kit::stderr(&unmapped));
     for name in SERVERS {
         std::fs::remove_dir(data(name)).expect("it is empty");
         std::fs::rename(aside(name), data(name)).expect("mounted");

@@ -319,7 +319,7 @@ pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
 impl Server {
     /// What every data thread has confirmed.
     pub(super) fn confirmed(&self) -> pflex_proto::ids::Revision {
-        self.devices().iter().map(|device| device.counters.confirmed()).min().unwrap_or_default()
+        self.roster.confirmed()
     }
 
     /// How many devices are out of service.

@@ -28,7 +28,7 @@ use super::{
     identity::Identity,
     incomplete::{self, Incomplete},
     registration::Registration,
-    service::{Common, feed_maps},
+    service::{Common, feed_maps, track_map_revision},
 };
 use crate::{
     store::{MetaStore, OpenError},
@@ -84,6 +84,7 @@ impl Newcomers<'_> {
     /// Until it is dropped, or all devices are to be opened anew, for the reason that it returns: that is so while none is open.
     pub(super) async fn run(mut self, reload: &mut Reload) -> String {
         let mut feeds = JoinSet::new();
+        feeds.spawn(track_map_revision(Arc::clone(self.server), self.watcher.clone()));
         let mut incomplete = Incomplete::watch(self.config, &self.server.refused()).await;
         let mut may_be_asked = true;
         loop {

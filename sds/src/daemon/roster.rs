@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use pflex_proto::ids::DeviceId;
+use pflex_proto::ids::{DeviceId, Revision};
 
 use super::devices::RefusedDevice;
 use crate::worker::DeviceHandle;
@@ -15,11 +15,13 @@ pub(crate) struct Roster(RwLock<Rows>);
 struct Rows {
     open: Arc<[DeviceHandle]>,
     refused: Vec<RefusedDevice>,
+    /// Of the newest map that the process has received.
+    map_revision: Revision,
 }
 
 impl Roster {
     pub(super) fn new(open: Vec<DeviceHandle>, refused: Vec<RefusedDevice>) -> Self {
-        Self(RwLock::new(Rows { open: open.into(), refused }))
+        Self(RwLock::new(Rows { open: open.into(), refused, map_revision: Revision::default() }))
     }
 
     fn look<T>(&self, at: impl FnOnce(&Rows) -> T) -> T {
@@ -38,6 +40,16 @@ impl Roster {
     /// Configured, and out of service.
     pub(super) fn refused(&self) -> Vec<RefusedDevice> {
         self.look(|rows| rows.refused.clone())
+    }
+
+    /// The newest revision that every data thread has confirmed. Without data threads nothing was admitted, and one that starts
+    /// later begins with the newest map, so that map is confirmed as it arrives (S20).
+    pub(super) fn confirmed(&self) -> Revision {
+        self.look(|rows| rows.open.iter().map(|device| device.counters.confirmed()).min().unwrap_or(rows.map_revision))
+    }
+
+    pub(super) fn set_map_revision(&self, revision: Revision) {
+        self.change(|rows| rows.map_revision = revision);
     }
 
     /// Another one serves; if it was refused before, it is no more.

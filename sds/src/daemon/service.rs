@@ -52,3 +52,13 @@ pub(super) async fn feed_maps(server: Arc<Server>, device: DeviceHandle, mut wat
         device.send(Command::Map(map)).await;
     }
 }
+
+/// Lets a server whose devices are all refused confirm maps, so that unmaps do not wait for it.
+pub(super) async fn track_map_revision(server: Arc<Server>, mut watcher: map::Watcher) {
+    while watcher.changed().await.is_ok() {
+        let map = watcher.borrow_and_update().clone();
+        if let Some(map) = map.filter(|map| map.generation == server.generation) {
+            server.roster.set_map_revision(map.revision);
+        }
+    }
+}
