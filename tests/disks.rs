@@ -153,6 +153,30 @@ fn a_removed_disk_that_is_still_configured_keeps_no_other_from_serving() {
     both_serve("after a restart");
 }
 
+#[test]
+fn a_disk_that_is_missing_at_the_start_is_reported_and_serves_once_it_appears() {
+    let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1");
+    let both_serve = |rows: &Value| {
+        rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
+    };
+    let [path, detached, attached] =
+        ["by-id", "detached", "attached"].map(|name| cluster.dir().join("sds1").join(name));
+    add_device(&cluster, "sds1", &path);
+    until(&cluster, "device list --sds sds1", both_serve);
+    let before = devices(&cluster, "sds1", true);
+
+    cluster.kill("sds1");
+    std::fs::rename(&path, &detached).expect("its process is dead");
+    std::os::unix::fs::symlink(&attached, &path).expect("the name is free");
+    let _restarted = cluster.by_hand("sds1");
+    until(&cluster, "device list --sds sds1", |rows| rows.to_string().contains("the disk is missing"));
+    assert!(cluster.expect(0, "status").contains("the disk is missing"));
+
+    std::fs::rename(&detached, &attached).expect("the disk appears");
+    until(&cluster, "device list --sds sds1", both_serve);
+    assert_eq!(devices(&cluster, "sds1", true), before);
+}
+
 /// The bytes of block `n`, to find it on a disk.
 fn place_of(file: &[u8], wanted: &[u8]) -> Option<usize> {
     file.chunks_exact(BLOCK as usize).position(|found| found == wanted)

@@ -53,7 +53,9 @@ pub enum OpenError {
         expected: ClusterId,
     },
     /// It was made for another server, and nothing here knows it.
-    #[error("the device belongs to SDS {found}, this is SDS {expected}; attach it there, or erase it to use it here")]
+    #[error(
+        "the device belongs to SDS {found}, this is SDS {expected}; attach it there, or drain and remove it there before you reuse it"
+    )]
     OtherServer {
         /// In the superblock.
         found: SdsId,
@@ -72,7 +74,8 @@ pub enum OpenError {
     },
     /// The cluster has forgotten it, and what it holds.
     #[error(
-        "device {device} was removed from the cluster; take it out of the configuration, or format it to use it here"
+        "device {device} is not part of this cluster any more; take it out of the configuration. If it was removed on purpose, \
+         wipe it to use it again; if the MDMs have lost their state, rebuild it with `pflex cluster restore --from-servers`"
     )]
     Removed {
         /// Its number in the superblock.
