@@ -266,6 +266,12 @@ impl Api {
         self.0.group.leads().ok_or_else(|| self.not_leader())
     }
 
+    /// As [`leading`](Self::leading), for a caller that refuses for good what the state lacks. A new leader's state misses the
+    /// last entries of its predecessor until it has applied one of its own.
+    pub(super) fn leading_and_caught_up(&self) -> Result<(), Status> {
+        if self.0.group.has_applied_term(self.leading()?) { Ok(()) } else { Err(self.not_leader()) }
+    }
+
     /// Log time for components to count on from (S20): only the leader's is good, and that one as long as a quorum answers it.
     /// Taken before that is looked at, so that it was good when it was taken.
     pub(crate) fn stamp(&self, term: u64) -> Result<LogTime, Status> {

@@ -101,7 +101,7 @@ impl Joining for Api {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let request = request.into_inner();
         // Only the leader has every token.
-        self.leading()?;
+        self.leading_and_caught_up()?;
         let from = Caller::of_request().from;
         let refused = |what: String| self.refuse(&from, status::status(Reason::NotAllowed, what));
         let invalid = |what: &str| status::status(Reason::Invalid, what);
@@ -161,7 +161,7 @@ impl Joining for Api {
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::Certificates>, Status> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let member = request.extensions().get::<Peer>().and_then(Peer::member).copied();
-        self.leading()?;
+        self.leading_and_caught_up()?;
         let unnamed = || {
             let what = "only who shows a certificate of the cluster's own authority gets a new one for it";
             self.refuse(&Caller::of_request().from, status::status(Reason::NotAllowed, what))

@@ -39,7 +39,7 @@ impl Users for Api {
         let address: Option<IpAddr> = told.or_else(|| peer.as_ref().and_then(Peer::address));
         let from = address.map_or_else(|| "nowhere".to_owned(), |address| address.to_string());
         // Only the leader knows who guessed, and opens logins.
-        self.leading()?;
+        self.leading_and_caught_up()?;
         let (known, code_id) = if code.is_empty() {
             self.may_guess(&user, address)?;
             let found = self.look(|state| {
@@ -83,7 +83,7 @@ impl Users for Api {
     }
 
     async fn refresh(&self, request: Request<pb::RefreshRequest>) -> Result<Response<pb::LoginReply>, Status> {
-        self.leading()?;
+        self.leading_and_caught_up()?;
         let token = request.into_inner().refresh_token;
         let known = self.by_secret(&token, |state, id, hash, now| state.refreshes(id, hash, now))?;
         // A token's lifetime counts from the creation of its credential, which here is the login.
@@ -103,7 +103,7 @@ impl Users for Api {
 
     async fn logout(&self, request: Request<pb::LogoutRequest>) -> Result<Response<pb::LogoutReply>, Status> {
         let pb::LogoutRequest { refresh_token, user } = request.into_inner();
-        self.leading()?;
+        self.leading_and_caught_up()?;
         let caller = Caller::of_request();
         let end = if !user.is_empty() {
             let meant = self.user_named(&user)?;
@@ -129,7 +129,7 @@ impl Users for Api {
 
     async fn who_am_i(&self, _: Request<pb::WhoAmIRequest>) -> Result<Response<pb::WhoAmIReply>, Status> {
         // One that is behind would take somebody for a stranger who has just logged in.
-        self.leading()?;
+        self.leading_and_caught_up()?;
         let (caller, now) = (Caller::of_request(), self.log_time());
         let open = !self.look(|state| state.is_closed());
         let role = caller.role().map_or(pb::UserRole::Unspecified, Role::to_message).into();

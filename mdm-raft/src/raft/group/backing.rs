@@ -59,6 +59,12 @@ impl Group {
         }
     }
 
+    /// Whether an entry of `term` is applied here, and with it everything that earlier leaders acknowledged.
+    pub fn has_applied_term(&self, term: u64) -> bool {
+        let applied = pick(&self.0.raft.data_metrics(), |seen| seen.last_applied);
+        applied.is_some_and(|applied| applied.committed_leader_id().term >= term)
+    }
+
     /// The term in which this member led until no quorum answered it any more. Whatever it is asked now would wait in vain, while
     /// another leader may be there already.
     pub(super) fn deserted(&self) -> Option<u64> {
