@@ -327,7 +327,7 @@ async fn join_tokens_expire_while_the_cluster_is_off() {
     cluster.api.join(Request::new(in_time)).await.unwrap();
     let listed = cluster.api.list_tokens(Request::new(ListJoinTokensRequest { stale: false })).await.unwrap();
     let left: Vec<u64> = listed.into_inner().tokens.iter().map(|token| token.valid_ms).collect();
-    assert!(matches!(left[..], [0, 0, ms] if (1..=HOUR_MS / 2).contains(&ms)), "{left:?}");
+    assert!(matches!(left[..], [0, 0, ms] if (1..HOUR_MS * 2 / 3).contains(&ms)), "{left:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

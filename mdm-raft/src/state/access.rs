@@ -178,7 +178,9 @@ impl State {
         let after = |ms: u64| credential.made_at_ms.saturating_add(ms);
         match credential.kind {
             CredentialKind::Code => Some(after(LOGIN_CODE_MS)),
-            CredentialKind::Key { .. } => lifetime_ms.map(after).or_else(|| self.wall_expiry(id.0, credential.until?)),
+            CredentialKind::Key { .. } => {
+                lifetime_ms.map(after).or_else(|| self.wall_expiry(id.0, credential.made_at_ms, credential.until?))
+            }
             CredentialKind::Login { until, .. } => {
                 let idle = || {
                     let last_used = until.get().saturating_sub(LOGIN_IDLE_MS);
@@ -190,10 +192,16 @@ impl State {
         }
     }
 
-    /// The wall-clock time of a log-time deadline that was set at `revision`. The event of that revision has both clocks; once
-    /// it is trimmed, the oldest event stands in, which leaves outages before it uncounted.
-    pub(super) fn wall_expiry(&self, revision: u64, until: LogTime) -> Option<u64> {
-        self.events.range(Revision(revision)..).next().map(|event| wall_time(event, until))
+    /// The wall-clock time of a log-time deadline that was set at `revision`. Rows do not keep the log time of their creation, so
+    /// it is taken from the events around it. Once those are trimmed, outages before the oldest event go uncounted.
+    pub(super) fn wall_expiry(&self, revision: u64, made_at_ms: u64, until: LogTime) -> Option<u64> {
+        let next = self.events.range(Revision(revision)..).next();
+        let Some(previous) = self.events.range(..=Revision(revision)).next_back() else {
+            return next.map(|event| wall_time(event, until));
+        };
+        let estimate = previous.at.get().saturating_add(made_at_ms.saturating_sub(previous.at_wall_ms));
+        let made_at = estimate.min(next.map_or(self.log_time(), |event| event.at).get());
+        Some(made_at_ms.saturating_add(until.get().saturating_sub(made_at)))
     }
 }
 

@@ -71,7 +71,7 @@ impl State {
     /// When a join token expires by the wall clock; see [`State::credential_wall_expiry`].
     pub fn join_token_wall_expiry(&self, token: &JoinToken, lifetime_ms: Option<u64>) -> Option<u64> {
         let exact = lifetime_ms.map(|ms| token.made_at_ms.saturating_add(ms));
-        exact.or_else(|| self.wall_expiry(token.id.0, token.until))
+        exact.or_else(|| self.wall_expiry(token.id.0, token.made_at_ms, token.until))
     }
 
     /// Whether a member has last joined with another key than this one, as far as its join tokens are remembered.
