@@ -75,8 +75,13 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
         if state.jobs_of(pool.id).any(|job| !job.is_finished()) {
             continue;
         }
+        let mut devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive).peekable();
+        // A pool without a device in service is reported as unavailable.
+        if devices.peek().is_none() {
+            continue;
+        }
         let (mut chunks, mut unfinished) = (0_u64, Vec::new());
-        for device in state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive) {
+        for device in devices {
             let part = reported.get(&device.id).map(|(_, part)| part).filter(|part| part.pass == scrub.pass);
             chunks = chunks.saturating_add(part.map_or(0, |part| part.found.chunks));
             if !part.is_some_and(|part| part.done) {

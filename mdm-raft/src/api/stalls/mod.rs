@@ -6,7 +6,7 @@
 mod detector;
 mod jobs;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use pflex_proto::pb;
 use tokio::time::MissedTickBehavior;
@@ -87,8 +87,7 @@ impl Api {
 
     fn sample(&self, state: &State) -> Sample {
         // A server without a device has no data thread that could confirm a map.
-        let with_devices: std::collections::BTreeSet<_> =
-            state.all_devices().filter(|d| d.alive).map(|d| d.sds).collect();
+        let with_devices: BTreeSet<_> = state.all_devices().filter(|d| d.alive).map(|d| d.sds).collect();
         let servers =
             state.live_sds().filter(|(sds, _)| with_devices.contains(&sds.id)).filter_map(|(sds, process)| {
                 let applied = self.liveness().applied(sds.id, process)?;

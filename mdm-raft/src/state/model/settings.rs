@@ -50,7 +50,7 @@ settings! {
     DeviceStall = "liveness.device_stall_ms", 5_000, 1_000..=120_000,
         "a device whose IO waits and does not progress for this long is lost";
     HealthStale = "health.stale_ms", 30_000, 10_000..=600_000,
-        "a component whose last health report is this old is STALE";
+        "a component whose last health report is this old is STALE; a map or request this far behind is reported as stuck";
     HealthDown = "health.down_ms", 60_000, 20_000..=3_600_000,
         "a component whose last health report is this old is DOWN";
     ClockTolerance = "clock.tolerance_ms", 2_000, 0..=3_600_000,
