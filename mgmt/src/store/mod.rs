@@ -133,26 +133,15 @@ mod tests {
         assert_eq!(fs::metadata(path.join("mgmt.db")).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
-    /// Runs itself again as the outside reader, because POSIX locks only work between processes.
+    /// Checks the lock itself: the bundled SQLite as an outside reader tolerates its loss, but an older `sqlite3` does not.
     #[test]
-    fn writes_after_an_outside_read_are_not_lost() {
-        const DATABASE: &str = "PFLEX_TEST_DATABASE";
-        if let Some(path) = std::env::var_os(DATABASE) {
-            let count =
-                Connection::open(path).unwrap().query_row("SELECT count(*) FROM probe", [], |row| row.get::<_, i64>(0));
-            return println!("rows: {}", count.unwrap());
-        }
+    fn an_open_store_holds_the_lock_that_outside_readers_respect() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        let execute = |sql| store.connection.lock().unwrap().execute(sql, []).unwrap();
-        execute("CREATE TABLE probe (n)");
-        for rows in 1..=2 {
-            execute("INSERT INTO probe VALUES (0)");
-            let mut reader = std::process::Command::new(std::env::current_exe().unwrap());
-            reader.args(["--exact", "--nocapture", "store::tests::writes_after_an_outside_read_are_not_lost"]);
-            let said =
-                String::from_utf8(reader.env(DATABASE, dir.path().join("mgmt.db")).output().unwrap().stdout).unwrap();
-            assert!(said.contains(&format!("rows: {rows}")), "{said}");
-        }
+        let _store = Store::open(dir.path()).unwrap();
+        let database = dir.path().join("mgmt.db").canonicalize().unwrap();
+        let mut descriptors = fs::read_dir("/proc/self/fd").unwrap().map(Result::unwrap);
+        let descriptor = descriptors.find(|entry| fs::read_link(entry.path()).is_ok_and(|file| file == database));
+        let info = fs::read_to_string(Path::new("/proc/self/fdinfo").join(descriptor.unwrap().file_name())).unwrap();
+        assert!(info.lines().any(|line| line.starts_with("lock:")), "{info}");
     }
 }

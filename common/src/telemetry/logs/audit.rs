@@ -10,6 +10,7 @@ use std::{
 
 use pflex_proto::pb::{ComponentKind, ReportLogFilterRequest, log_filters_client::LogFiltersClient};
 use tokio::sync::Semaphore;
+use tonic::Code;
 
 use crate::{
     mdm::{MdmClient, Patience},
@@ -55,8 +56,12 @@ pub(super) async fn report(filter: String, requested_by: String) {
             let request = request.clone();
             async move { LogFiltersClient::new(connection).report(request).await }
         });
-        if let Err(error) = reported.await {
-            tracing::warn!(%error, "the log filter change gets no event");
+        match reported.await {
+            Ok(_) => {}
+            Err(error) if error.code() == Some(Code::Unimplemented) => {
+                tracing::warn!("the log filter change gets no event: an MDM runs an older release");
+            }
+            Err(error) => tracing::warn!(%error, "the log filter change gets no event"),
         }
         drop(permit);
     });
