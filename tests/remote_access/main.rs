@@ -1,0 +1,52 @@
+//! What a secured cluster with TLS allows to callers from other hosts, to relays on its own host, and to browsers.
+//!
+//! Each test is a script that runs after `setup.sh`, in a network namespace of its own.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::process::Command;
+
+fn run(script: &str) {
+    if !Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success()) {
+        return eprintln!("no network namespace can be had here; nothing was tested");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let script = format!("{}{script}echo passed", include_str!("setup.sh"));
+    let output = Command::new("timeout")
+        .args(["--kill-after=10", "180", "unshare", "--net", "bash", "-c", &script])
+        .current_dir(&dir)
+        .env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap())
+        .env("HOME", dir.path())
+        .env("PROGRAM", env!("CARGO_BIN_EXE_pflex"))
+        .env("DOCS", concat!(env!("CARGO_MANIFEST_DIR"), "/docs"))
+        .output()
+        .unwrap();
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success() && stdout.ends_with("passed\n"), "{stdout}{stderr}");
+}
+
+#[test]
+fn a_login_without_the_ca_certificate_does_not_send_the_password() {
+    run(include_str!("password.sh"));
+}
+
+#[test]
+fn changing_a_log_filter_needs_the_role_operator_and_makes_an_event() {
+    run(include_str!("log_filter.sh"));
+}
+
+#[test]
+fn without_loopback_trust_root_needs_credentials_and_the_cluster_still_works() {
+    run(include_str!("loopback.sh"));
+}
+
+#[test]
+fn a_joined_console_serves_browsers_the_command_line_and_the_documented_proxy() {
+    run(include_str!("console.sh"));
+}
+
+#[test]
+fn idle_connections_do_not_block_the_ports_of_servers_clients_or_the_console() {
+    run(include_str!("idle.sh"));
+}
