@@ -48,6 +48,7 @@ if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then
   tool mkfs.btrfs btrfs-progs
   tool mount mount
   tool openssl openssl
+  tool nginx nginx
   tool faketime faketime
   tool nbdcopy libnbd-bin
   tool nbdkit nbdkit
