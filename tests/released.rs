@@ -46,8 +46,13 @@ fn a_cluster_of_the_last_build_without_snapshots_goes_on() {
 }
 
 #[test]
-fn a_cluster_of_the_last_release_goes_on() {
+fn a_cluster_of_the_first_release_with_snapshots_goes_on() {
     goes_on("bdfb0c3", 4_291, "ada\n", "0.2.0");
+}
+
+#[test]
+fn a_cluster_of_the_last_release_goes_on() {
+    goes_on("3dc1708", 4_261, "ada\n", "0.3.0");
 }
 
 struct Sample {
@@ -109,6 +114,9 @@ fn goes_on(commit: &str, port_offset: u16, users: &str, release: &str) {
     start_and_compare("demo", &written);
     start_and_compare("demo@upgraded", &in_snapshot);
     assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains("features of format 8"));
+    if release != "0.1.0" {
+        sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));
+    }
     for store in ["mdm1/data/raft.db", "mdm1/data/state-0000000001", "sds1/data/sds_local.db"] {
         // The first release counted directories from 0.
         let places = [store.to_owned(), store.replacen('1', "0", 1)].map(|store| sample.dir.path().join(store));
