@@ -5,14 +5,14 @@ use std::sync::Arc;
 use pflex_proto::{
     geometry::pg_of,
     ids::{
-        ChunkIndex, ClusterGeneration, ClusterId, DeviceId, PgId, PgIndex, PoolId, Revision, SdcId, SdsId, VolumeId,
-        VtreeId,
+        ChunkIndex, ClusterGeneration, ClusterId, DeviceId, DomainId, PgId, PgIndex, PoolId, Revision, SdcId, SdsId,
+        VolumeId, VtreeId,
     },
     pb,
     pg::{MalformedMessage, PgConfig},
 };
 
-use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, VolumeInfo};
+use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, VolumeInfo, id_ranges};
 
 /// Everything an SDS or SDC must know, as of one revision. Tables are shared between versions of the map: an update
 /// copies only the part of them that it changes.
@@ -26,6 +26,8 @@ pub struct ClusterMap {
     pub generation: ClusterGeneration,
     /// A restore is not over: no group is served and no chunk deleted (S19).
     pub recovering: bool,
+    /// The names of protection domains.
+    pub domains: Table<DomainId, String>,
     /// Pools by id.
     pub pools: Table<PoolId, PoolInfo>,
     /// Storage servers by id.
@@ -84,6 +86,7 @@ impl ClusterMap {
         if revision <= self.revision && self.revision != Revision(0) {
             return Ok(());
         }
+        update.domains.into_iter().for_each(|domain| self.domains.insert(DomainId(domain.id), domain.name));
         insert_all(&mut self.pools, update.pools, |pool: PoolInfo| (pool.id, pool))?;
         insert_all(&mut self.sds, update.sds, |sds: SdsInfo| (sds.id, Arc::new(sds)))?;
         insert_all(&mut self.devices, update.devices, |device: DeviceInfo| (device.id, device))?;
@@ -92,6 +95,7 @@ impl ClusterMap {
         let targets = update.trees.iter().filter_map(|tree| Some(tree.moving.as_ref()?.to_tree_id));
         let newest = update.volumes.iter().map(|volume| volume.id).chain(targets).max().map(VolumeId);
         self.last_volume = self.last_volume.map(|last| last.max(newest.unwrap_or_default()));
+        self.account_for(update.volumes.iter().map(|volume| VolumeId(volume.id)));
         insert_all(&mut self.volumes, update.volumes, |volume: VolumeInfo| (volume.id, Arc::new(volume)))?;
         insert_all(&mut self.trees, update.trees, |tree: TreeInfo| (tree.id, Arc::new(tree)))?;
         for tree in update.removed_tree_ids {
@@ -112,6 +116,15 @@ impl ClusterMap {
         Ok(())
     }
 
+    /// A volume that came back from the servers after a restore is no longer unaccounted for: when it goes, it was deleted.
+    fn account_for(&mut self, volumes: impl Iterator<Item = VolumeId>) {
+        let found: Vec<_> =
+            volumes.filter(|id| id_ranges::contains(&self.unaccounted, *id)).map(|id| (id, id)).collect();
+        if !found.is_empty() {
+            self.unaccounted = id_ranges::subtract(&self.unaccounted, found).into();
+        }
+    }
+
     fn remove(&mut self, removed: &pb::Removed) {
         let small = u32::try_from(removed.id).unwrap_or(u32::MAX);
         match removed.kind() {
@@ -128,15 +141,15 @@ impl ClusterMap {
             pb::ObjectKind::Device => self.devices.remove(&DeviceId(small)),
             pb::ObjectKind::Sdc => self.sdcs.remove(&SdcId(small)),
             pb::ObjectKind::Volume => self.volumes.remove(&VolumeId(removed.id)),
-            pb::ObjectKind::Domain | pb::ObjectKind::Unspecified => {}
+            pb::ObjectKind::Domain => self.domains.remove(&DomainId(small)),
+            pb::ObjectKind::Unspecified => {}
         }
     }
 
     /// Whether a command deleted this volume. That the map lacks it says nothing: it may be newer than the map, or than the
     /// backup that the cluster was restored from.
     pub fn is_deleted(&self, volume: VolumeId) -> bool {
-        let after = self.unaccounted.partition_point(|(first, _)| *first <= volume);
-        let unaccounted = after.checked_sub(1).is_some_and(|at| volume <= self.unaccounted[at].1);
+        let unaccounted = id_ranges::contains(&self.unaccounted, volume);
         self.last_volume.is_some_and(|last| volume <= last) && !unaccounted && !self.volumes.contains_key(&volume)
     }
 
@@ -231,6 +244,16 @@ mod tests {
         assert_eq!(deleted(&map), [1, 4, 6, 8, 9, 10, 11]);
         let silent = ClusterMap::from_full(pb::ClusterMap { last_volume_id: None, ..full }).unwrap();
         assert!(deleted(&silent).is_empty(), "an MDM that does not keep account");
+    }
+
+    #[test]
+    fn a_volume_that_came_back_after_a_restore_is_deleted_when_it_is_removed() {
+        let mut map =
+            ClusterMap { last_volume: Some(VolumeId(9)), unaccounted: [(VolumeId(2), VolumeId(9))].into(), ..map() };
+        map.apply(pb::MapUpdate { revision: 11, volumes: vec![volume(4, "back")], ..Default::default() }).unwrap();
+        let removed = vec![pb::Removed { kind: pb::ObjectKind::Volume.into(), id: 4 }];
+        map.apply(pb::MapUpdate { revision: 12, removed, ..Default::default() }).unwrap();
+        assert_eq!([3, 4, 5].map(|id| map.is_deleted(VolumeId(id))), [false, true, false]);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The part of a map that one client needs, as a message again: what it keeps for a start without the MDMs.
 
-use pflex_proto::{ids::SdcId, pb, token::TokenMode};
+use pflex_proto::{ids::SdcId, pb};
 
-use super::{Access, ClusterMap, Mapping, VolumeInfo};
+use super::{ClusterMap, VolumeInfo, messages::plain_volume};
 
 impl ClusterMap {
     /// The volumes mapped to `sdc` and what leads to their data, as of revision 0: whoever begins with it asks for all.
@@ -51,34 +51,7 @@ impl ClusterMap {
 }
 
 fn kept_volume(volume: &VolumeInfo, sdc: SdcId) -> Option<pb::Volume> {
-    let Mapping { access, limits, .. } = volume.mapping(sdc)?;
-    let access = match access {
-        Access::ReadOnly => pb::Access::ReadOnly,
-        Access::ReadWrite => pb::Access::ReadWrite,
-    };
-    let mapping = pb::Mapping {
-        sdc_id: sdc.0,
-        access: access.into(),
-        iops_limit: limits.iops,
-        bandwidth_limit: limits.bandwidth,
-    };
-    let token_mode = match volume.token_mode {
-        TokenMode::Lease => pb::TokenMode::Lease,
-        TokenMode::PerIo => pb::TokenMode::PerIo,
-    };
-    Some(pb::Volume {
-        id: volume.id.0,
-        name: volume.name.clone(),
-        pool_id: volume.pool.0,
-        size_bytes: volume.size.0,
-        vtree_id: volume.vtree.0,
-        layer_id: volume.layer.0,
-        epoch: volume.epoch.0,
-        token_mode: token_mode.into(),
-        mappings: vec![mapping],
-        wrapped_key: volume.wrapped_key.clone(),
-        ..Default::default()
-    })
+    Some(pb::Volume { mappings: vec![volume.mapping(sdc)?.into()], ..plain_volume(volume) })
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
 //! The cluster map as SDSs, SDCs and tools know it: validated types, whole updates, and the task that keeps it fresh.
 
 mod cluster_map;
+pub mod id_ranges;
 mod kept;
 mod layers;
+mod messages;
 mod objects;
 mod table;
 mod watcher;

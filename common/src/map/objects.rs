@@ -86,6 +86,8 @@ pub struct SdcInfo {
     pub id: SdcId,
     /// Its name.
     pub name: String,
+    /// It may get tokens.
+    pub approved: bool,
 }
 
 /// What a mapping allows.
@@ -142,6 +144,8 @@ pub struct VolumeInfo {
     pub mappings: Vec<Mapping>,
     /// The key that its data is encrypted with, wrapped by one that only clients have; empty: it is not encrypted.
     pub wrapped_key: Vec<u8>,
+    /// When it was created, by the wall clock.
+    pub created_at_ms: u64,
 }
 
 impl VolumeInfo {
@@ -217,7 +221,7 @@ impl TryFrom<pb::Sdc> for SdcInfo {
     type Error = MalformedMessage;
 
     fn try_from(sdc: pb::Sdc) -> Result<Self, MalformedMessage> {
-        Ok(Self { id: SdcId(sdc.id), name: sdc.name })
+        Ok(Self { id: SdcId(sdc.id), name: sdc.name, approved: sdc.approved })
     }
 }
 
@@ -249,6 +253,7 @@ impl TryFrom<pb::Volume> for VolumeInfo {
             epoch: VolumeEpoch(volume.epoch),
             token_mode,
             wrapped_key: volume.wrapped_key,
+            created_at_ms: volume.created_at_ms,
         })
     }
 }

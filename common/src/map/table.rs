@@ -6,7 +6,7 @@
 
 use std::{fmt, sync::Arc};
 
-use pflex_proto::ids::{DeviceId, PgId, PoolId, SdcId, SdsId, VolumeId, VtreeId};
+use pflex_proto::ids::{DeviceId, DomainId, PgId, PoolId, SdcId, SdsId, VolumeId, VtreeId};
 
 /// With 100,000 rows a bucket has a hundred, and the list of buckets is 8 KiB: copying either takes a microsecond.
 const BUCKETS: usize = 1_024;
@@ -35,7 +35,7 @@ macro_rules! numbered {
         }
     })* };
 }
-numbered!(PoolId SdsId DeviceId SdcId VolumeId VtreeId);
+numbered!(DomainId PoolId SdsId DeviceId SdcId VolumeId VtreeId);
 
 impl TableKey for PgId {
     fn number(self) -> u64 {
