@@ -421,6 +421,60 @@ done
 echo "back and well"
 "#;
 
+/// The only MDM is lost with its certificates, twice.
+const LOST_MDMS: &str = r#"
+export HOME=$dir
+declare -A process
+start() { for name; do "$pflex" "${name%?}" --config "$name/${name%?}.toml" 2>>"$name.log" & process[$name]=$!; done; }
+power_off() { for name; do kill -9 "${process[$name]}"; wait "${process[$name]}" 2>/dev/null || true; done; }
+token() { "$pflex" cluster join-token create --timeout 60s -o name --role "$@"; }
+join() { local name=$1; shift; "$pflex" "${name%?}" --join "$(token "${name%?}")" --data-dir "$name" --no-start "$@"; }
+trust() { for name; do cp mdm1/tls/ca-cert.pem "$name/tls/"; rm -f "$name/tls/renew-at"; done; }
+reads() { until_so qemu-io -r -f raw -c "read -P $2 0 4M" "nbd://127.0.0.1:8005/$1"; }
+fails_with() { local why=$1; shift; ! "$@" >said 2>&1 && grep -q -- "$why" said; }
+
+"$pflex" cluster init --address 10.99.0.1 --data-dir mdm1 >/dev/null
+start mdm1
+"$pflex" cluster backup before-all --timeout 60s >/dev/null
+for host in 1 2; do join sds$host --address 10.99.0.$host --device disk$host --device-size 1GiB; done
+join sdc1 --address 10.99.0.3
+start sds1 sds2 sdc1
+devices() { [ "$("$pflex" device list -o json | grep -c '"incarnation"')" = 2 ]; }
+until_so devices
+"$pflex" pool create default --domain default >/dev/null
+"$pflex" volume create db --size 64MiB >/dev/null
+"$pflex" volume map db sdc1 --wait --timeout 60s >/dev/null
+qemu-io -f raw -c 'write -P 0x5a 0 4M' nbd://127.0.0.1:8005/db
+
+echo "a backup that knows no server"
+power_off mdm1 sds1 sds2 sdc1
+mv mdm1 lost && mkdir mdm1 && mv lost/mdm.toml mdm1/
+"$pflex" cluster restore before-all --config mdm1/mdm.toml --yes >/dev/null
+trust sds1 sds2 sdc1
+start mdm1 sdc1
+until_so grep -q "does not know this certificate yet" sdc1.log
+start sds1
+until_so fails_with "--without sds2" "$pflex" cluster end-recovery
+start sds2
+until_so "$pflex" cluster end-recovery
+reads db 0x5a
+"$pflex" snapshot create db@first >/dev/null
+"$pflex" volume map db@first sdc1 >/dev/null
+qemu-io -f raw -c 'write -P 0x5b 0 4M' nbd://127.0.0.1:8005/db
+
+echo "no backup and no configuration"
+power_off mdm1 sds1 sds2 sdc1
+rm -r mdm1
+"$pflex" cluster restore --from-servers --ca sds1/tls/ca-cert.pem --address 10.99.0.1 --data-dir mdm1 --config mdm1/mdm.toml --yes
+trust sds1 sds2 sdc1
+start mdm1 sdc1 sds1 sds2
+until_so "$pflex" cluster end-recovery
+reads db 0x5b
+reads db@first 0x5a
+until_so "$pflex" status --check
+echo "rebuilt and well"
+"#;
+
 fn certificates(dir: &Path) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -496,4 +550,11 @@ fn a_cluster_comes_back_by_itself_after_400_days_off_and_after_wrong_clocks() {
     let logs = ["mdm1", "mdm2", "mdm3", "sds1", "sds2", "sdc1", "sdc2", "mgmt1"];
     let Some(said) = told(&story, dir.path(), &logs) else { return };
     assert!(said.contains("back and well"), "{said}");
+}
+
+#[test]
+fn a_cluster_with_tls_comes_back_from_servers_that_no_backup_knows() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(said) = told(LOST_MDMS, dir.path(), &["mdm1", "sds1", "sds2", "sdc1"]) else { return };
+    assert!(said.contains("rebuilt and well") && said.contains("users and keys"), "{said}");
 }

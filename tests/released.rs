@@ -114,6 +114,7 @@ fn goes_on(commit: &str, port_offset: u16, users: &str, release: &str) {
     start_and_compare("demo", &written);
     start_and_compare("demo@upgraded", &in_snapshot);
     assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains("features of format 8"));
+    assert!(sample.dir.path().join("sds1/data/catalog").exists(), "the upgrade writes the catalog");
     if release != "0.1.0" {
         sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));
     }

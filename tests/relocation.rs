@@ -156,11 +156,14 @@ fn a_volume_survives_the_restore_in_a_pool_and_on_a_server_that_the_backup_lacks
     drop(third);
 
     let _mdm = restore(&cluster, &backup);
+    until(&cluster, "cluster status", |status| status["awaited_sds"] == serde_json::json!(["sds3"]));
+    let refusal = kit::stderr(&cluster.run("cluster end-recovery", &[]));
+    assert!(refusal.contains("nowhere else: demo") && refusal.contains("--without sds3"), "{refusal}");
+    // The procedure of 0.3.0 needed this step.
     cluster.expect(0, "sds add sds3 --domain default");
     let _third = cluster.by_hand("sds3");
-    until(&cluster, "device list --sds sds3", |rows| rows[0].is_object());
     end_recovery(&cluster);
-    assert_eq!(cluster.json("volume show demo -o json")["pool"], "restored-2");
+    assert_eq!(cluster.json("volume show demo -o json")["pool"], "other");
     expect_history(&cluster);
     cluster.expect(0, "volume move demo --pool default --wait");
     expect_history(&cluster);
@@ -187,16 +190,19 @@ fn a_volume_survives_the_restore_on_a_device_that_went_to_a_new_pool() {
 fn layers_of_after_the_backup_return_with_servers_that_were_given_up() {
     let cluster = Cluster::start();
     let backup = back_up(&cluster);
+    // It misses everything, and the backup calls it in sync.
+    cluster.kill("sds1");
     make_history(&cluster);
     expect_history(&cluster);
-    // The MDM first, so that both servers stay in sync.
-    cluster.signal("mdm1", rustix::process::Signal::STOP);
-    cluster.kill("sds1");
     cluster.kill("sds2");
 
     let _mdm = restore(&cluster, &backup);
-    cluster.expect(0, "cluster end-recovery --without sds1 --without sds2 --yes");
-    let _servers = ["sds1", "sds2"].map(|server| cluster.by_hand(server));
+    let ended = cluster.run("cluster end-recovery --without sds1 --without sds2 --yes", &[]);
+    assert!(ended.status.success() && !kit::stderr(&ended).contains("deleted"), "{ended:?}");
+    let _stale = cluster.by_hand("sds1");
+    let status = || String::from_utf8_lossy(&cluster.run("status", &[]).stdout).into_owned();
+    eventually("status names the missing server", || status().contains("waiting for sds2").then_some(()));
+    let _newest = cluster.by_hand("sds2");
     until(&cluster, "snapshot list", |rows| rows[1].is_object());
     expect_history(&cluster);
 }

@@ -3,7 +3,7 @@
 //! It stands in the certificate as a URI, `pflex://CLUSTER/ROLE/ID`, so that processes recognise one another wherever they are.
 //! Certificates that people bring themselves have none, and are known by the names and addresses in them. Pure.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{collections::BTreeMap, fmt, net::IpAddr, str::FromStr};
 
 use pflex_proto::{ids::ClusterId, join_token::Fingerprint};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -184,6 +184,18 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
 /// By what a certificate is known, from its PEM; none: it is none.
 pub fn fingerprint(pem: &str) -> Option<Fingerprint> {
     CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|certificate| Fingerprint::of(&certificate))
+}
+
+/// The CAs in a PEM file that a cluster has made itself, each as PEM, by cluster and generation.
+pub fn cluster_authorities(pem: &str) -> BTreeMap<(ClusterId, u32), String> {
+    let authority = |block: &str| {
+        let der = CertificateDer::from_pem_slice(block.as_bytes()).ok()?;
+        let (_, parsed) = parse_x509_certificate(&der).ok().filter(|(_, it)| it.subject() == it.issuer())?;
+        let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
+        let (cluster, generation) = name.strip_prefix("pflex ")?.split_once(" authority ")?;
+        Some(((ClusterId(cluster.parse().ok()?), generation.parse().ok()?), format!("{}\n", block.trim())))
+    };
+    pem.split_inclusive("-----END CERTIFICATE-----").filter_map(authority).collect()
 }
 
 #[cfg(test)]

@@ -118,6 +118,7 @@ const TABLE: &[(Need, &[&str])] = &[
             "Tokens/Keys",
             "RefusedTokens/Note",
             "Recovery/ReportGroups",
+            "Recovery/ReportCatalog",
             "Recovery/RefuseDevice",
         ],
     ),

@@ -160,6 +160,14 @@ impl Cluster {
         self.signal(process, rustix::process::Signal::KILL);
     }
 
+    /// Returns when a killed process has released its ports and files.
+    pub(crate) fn wait_until_dead(&self, process: &str) {
+        let Some(pid) = self.pid(process) else { return };
+        // A zombie has one thread left.
+        let is_dead = || std::fs::read_dir(format!("/proc/{pid}/task")).map_or(true, |threads| threads.count() <= 1);
+        io::eventually(process, || is_dead().then_some(()));
+    }
+
     pub(crate) fn signal(&self, process: &str, signal: rustix::process::Signal) {
         let pid = self.pid(process).and_then(rustix::process::Pid::from_raw).expect("it runs");
         rustix::process::kill_process(pid, signal).expect("it is ours");

@@ -6,6 +6,7 @@ mod backups;
 mod cases;
 #[path = "../kit/mod.rs"]
 mod kit;
+mod lost_mdms;
 mod model;
 mod random;
 

@@ -20,7 +20,7 @@ use crate::{
     model::{MAX_BLOCKS, Model, POOLS, Step, Volume, blocks_held},
 };
 
-fn variable(name: &str, default: u64) -> u64 {
+pub(crate) fn variable(name: &str, default: u64) -> u64 {
     let value = std::env::var(name).map_or(default, |text| text.parse().unwrap());
     println!("{name}={value}");
     value
@@ -33,30 +33,16 @@ fn random_lives_with_crashes_agree_with_the_model() {
     let first_trees = ["v", "w"].map(|name| tree_of(&cluster, name));
     let mut mapped = BTreeSet::new();
     for number in 1..=variable("PFLEX_STEPS", 100) {
-        for name in model.0.keys().filter(|name| mapped.insert((*name).clone())) {
-            cluster.expect(0, &format!("volume map {name} sdc1 --timeout 2m"));
-        }
+        map_new(&cluster, &model, &mut mapped);
         if number % 10 == 0 {
             assert_eq!(differences(&cluster, &model), [""; 0]);
         }
         let step = model.choose(&mut random, number);
         println!("{number}: {step:?}");
-        let status = if model.apply(&step) { 0 } else { 4 };
-        if let Step::Delete(name) = &step {
-            // A server that is slow to confirm does not keep it from being deleted.
-            cluster.run(&format!("volume unmap {name} sdc1 --yes"), &[]);
-        }
-        match step.command().map(|words| words + " --timeout 2m") {
-            Some(words) if random.random_bool(0.15) => {
-                with_crash(&cluster, &mut random, || cluster.expect(status, &words))
-            }
-            Some(words) => drop(cluster.expect(status, &words)),
-            None => write(&cluster, &model, &step),
-        }
+        let crashes = step.command().is_some() && random.random_bool(0.15);
+        perform(&cluster, &mut model, &step, crashes.then_some(&mut random));
     }
-    for name in model.0.keys().filter(|name| !mapped.contains(*name)) {
-        cluster.expect(0, &format!("volume map {name} sdc1"));
-    }
+    map_new(&cluster, &model, &mut mapped);
     assert_eq!(differences(&cluster, &model), [""; 0]);
     capacity_adds_up(&cluster, &model, first_trees);
 
@@ -71,8 +57,28 @@ fn random_lives_with_crashes_agree_with_the_model() {
     until(&cluster, "device stats", |devices| used(devices) == 0);
 }
 
+pub(crate) fn map_new(cluster: &Cluster, model: &Model, mapped: &mut BTreeSet<String>) {
+    for name in model.0.keys().filter(|name| mapped.insert((*name).clone())) {
+        cluster.expect(0, &format!("volume map {name} sdc1 --timeout 2m"));
+    }
+}
+
+/// Takes a step in the model and in the cluster; with `crash`, processes are killed during its command.
+pub(crate) fn perform(cluster: &Cluster, model: &mut Model, step: &Step, crash: Option<&mut StdRng>) {
+    let status = if model.apply(step) { 0 } else { 4 };
+    if let Step::Delete(name) = step {
+        // A server that is slow to confirm does not keep it from being deleted.
+        cluster.run(&format!("volume unmap {name} sdc1 --yes"), &[]);
+    }
+    match (step.command().map(|words| words + " --timeout 2m"), crash) {
+        (Some(words), Some(random)) => with_crash(cluster, random, || cluster.expect(status, &words)),
+        (Some(words), None) => drop(cluster.expect(status, &words)),
+        (None, _) => write(cluster, model, step),
+    }
+}
+
 /// Two pools, with a volume in each.
-fn start() -> (Cluster, Model) {
+pub(crate) fn start() -> (Cluster, Model) {
     let (cluster, mut model) = (Cluster::start_of("--mdm 3 --sds 3 --sdc 1 --devices 2"), Model::default());
     cluster.expect(0, "settings set readmission.most_ms=1000");
     cluster.expect(0, "pool create other --domain default --pgs 8");
@@ -132,7 +138,7 @@ fn write(cluster: &Cluster, model: &Model, step: &Step) {
 }
 
 /// The first wrong block of each volume.
-fn differences(cluster: &Cluster, model: &Model) -> Vec<String> {
+pub(crate) fn differences(cluster: &Cluster, model: &Model) -> Vec<String> {
     let names = cluster.expect(0, "volume list -o name") + &cluster.expect(0, "snapshot list -o name");
     assert_eq!(names.lines().collect::<BTreeSet<_>>(), model.0.keys().map(String::as_str).chain(["demo"]).collect());
     let wrong = |(name, volume): (&String, &Volume)| {
@@ -176,6 +182,6 @@ fn tree_of(cluster: &Cluster, name: &str) -> u64 {
     number(&cluster.json(&format!("volume show {name} -o json")), "vtree_id")
 }
 
-fn used(rows: &Value) -> u64 {
+pub(crate) fn used(rows: &Value) -> u64 {
     rows.as_array().unwrap().iter().map(|row| number(row, "used_bytes")).sum()
 }

@@ -11,7 +11,7 @@ use pflex_common::{
 };
 use pflex_proto::{
     bearer::{AUTHORIZATION, Bearer},
-    ids::MdmId,
+    ids::{MdmId, SdsId},
     pb::RequestId,
     roles::{self, Need, Role},
     status::{self, Reason},
@@ -159,7 +159,7 @@ impl Api {
                 Some(member) => match self.process(member, path) {
                     Some(process) => process,
                     // This member may be behind, and the process may have joined a moment ago.
-                    None if self.leading().is_err() => return Err(self.not_leader()),
+                    None if self.leading_and_caught_up().is_err() => return Err(self.not_leader()),
                     None => Who::Stranger,
                 },
                 None if peer.is_some_and(Peer::is_of_the_cluster) => Who::Host,
@@ -171,6 +171,11 @@ impl Api {
             (Need::Nothing, _) => Ok(caller),
             (Need::Component | Need::Server | Need::Client, Some(_)) if caller.is_process(need) => Ok(caller),
             (Need::Role(needed), Some(role)) if role >= needed => Ok(caller),
+            // Not a final refusal, which would end the process: a catalog may still bring it back.
+            (_, None) if peer.and_then(Peer::member).is_some() && self.look(State::is_recovering) => {
+                let what = "the restored cluster does not know this certificate yet; it is waiting for its servers";
+                Err(status::status(Reason::Precondition, what))
+            }
             (_, None) => {
                 let what = "this cluster takes requests only of callers that it knows: log in with `pflex login`, set \
                             PFLEX_TOKEN to a key, or call on a member's host as the user who runs it";
@@ -200,7 +205,13 @@ impl Api {
 
     /// A process that its certificate names; none: it was removed, and what it has is worth nothing any more.
     fn process(&self, member: &Member, path: &str) -> Option<Who> {
-        let name = self.look(|state| state.part_name(member.part, member.id))?;
+        // S19: a server that was added after the backup introduces itself with its catalog, and can do nothing else.
+        let newer_server = |state: &State| {
+            let id = SdsId(member.id.try_into().ok()?);
+            let is_catalog = member.part == Part::Sds && path.ends_with("Recovery/ReportCatalog");
+            (is_catalog && state.may_be_newer_than_backup(id)).then(|| format!("#{id}"))
+        };
+        let name = self.look(|state| state.part_name(member.part, member.id).or_else(|| newer_server(state)))?;
         let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
         let role = match member.part {
             // One that joined with a token asks to be taken in, and until then for nothing else.
@@ -220,7 +231,7 @@ impl Api {
             Ok(_) if self.leading().is_err() => Err(self.not_leader()),
             Ok(_) => Err(wrong(flaw_words(BearerFlaw::Expired))),
             // This member may be behind.
-            Err(BearerFlaw::Unknown) if self.leading().is_err() => Err(self.not_leader()),
+            Err(BearerFlaw::Unknown) if self.leading_and_caught_up().is_err() => Err(self.not_leader()),
             Err(flaw) => Err(wrong(flaw_words(flaw))),
         }
     }

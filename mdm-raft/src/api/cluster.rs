@@ -436,16 +436,24 @@ fn recovery(state: &State, answer: &mut ClusterStatus) {
     let awaited = state.awaited_sds();
     let names = awaited.iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone()));
     answer.awaited_sds = names.collect();
+    for (pool, why) in state.pools_waiting_for_servers() {
+        let name = state.pool(pool).map_or("", |pool| &pool.name);
+        answer.reasons.push(critical(format!("pool {name}"), why));
+    }
     if !answer.recovering {
         return;
     }
     let closed = "no group is served until `pflex cluster end-recovery`";
-    let why = if awaited.is_empty() {
-        format!("restored from a backup; every SDS and device has reported what it knew; {closed}")
+    let has_backup = state.catalog_recovery().is_none_or(|recovery| !recovery.without_backup);
+    let restored = if has_backup { "restored from a backup" } else { "rebuilt from its servers" };
+    let why = if state.awaits_first_catalog() {
+        format!("{restored}; no server has sent its catalog yet, so start the servers")
+    } else if awaited.is_empty() {
+        format!("{restored}; every SDS and device has reported what it knew; {closed}")
     } else {
         let all = state.all_sds().len();
         let reported = all - awaited.len();
-        format!("restored from a backup; {reported} of {all} SDSs have reported what they knew; {closed}")
+        format!("{restored}; {reported} of {all} SDSs have reported what they knew; {closed}")
     };
     answer.reasons.push(critical("cluster".to_owned(), why));
     for sds in &awaited {
@@ -466,7 +474,7 @@ fn recovery(state: &State, answer: &mut ClusterStatus) {
     if !unknown.is_empty() {
         let named = unknown.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
         let why = format!(
-            "{} placement groups are on devices and not in the backup: {named}; their pools came after it and are lost",
+            "{} placement groups are on devices and not in the backup or any catalog so far: {named}; their chunks stay",
             unknown.len()
         );
         answer.reasons.push(warning("cluster".to_owned(), why));

@@ -232,6 +232,8 @@ pub(crate) fn update(revision: Revision, events: &[MapEvent]) -> pb::MapUpdate {
             MapChange::Removed(ObjectRef::Tree(id)) => update.removed_tree_ids.push(id.get()),
             MapChange::Removed(object) => update.removed.extend(removed(*object)),
             MapChange::RecoveryEnded => update.recovery_ended = true,
+            // The feed has its watchers list again.
+            MapChange::CatalogAdopted => {}
         }
     }
     update

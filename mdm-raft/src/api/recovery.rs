@@ -5,9 +5,9 @@ use pflex_common::certificate::Part;
 use pflex_proto::{
     ids::{DeviceId, PgId, PgIndex, SdsId},
     pb::{
-        ComponentKind, FreezePgRequest, FrozenPg, Pg as PgMessage, PromotePgReply, PromotePgRequest, RefuseDeviceReply,
-        RefuseDeviceRequest, ReportGroupsReply, ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest,
-        UnfreezePgRequest, recovery_server::Recovery,
+        CatalogPart, ComponentKind, FreezePgRequest, FrozenPg, Pg as PgMessage, PromotePgReply, PromotePgRequest,
+        RefuseDeviceReply, RefuseDeviceRequest, ReportCatalogReply, ReportCatalogRequest, ReportGroupsReply,
+        ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest, UnfreezePgRequest, recovery_server::Recovery,
     },
     status::{self, Reason},
 };
@@ -44,6 +44,26 @@ impl Recovery for Api {
         });
         self.propose(request.request, body).await?;
         Ok(Response::new(ReportGroupsReply {}))
+    }
+
+    async fn report_catalog(
+        &self,
+        request: Request<ReportCatalogRequest>,
+    ) -> Result<Response<ReportCatalogReply>, Status> {
+        let ReportCatalogRequest { sds, process_id, part } = request.into_inner();
+        self.registers_as_itself(ComponentKind::Sds, &sds)?;
+        let known = |state: &State| {
+            let cluster = state.cluster().filter(|cluster| cluster.catalogs.is_some());
+            cluster.map_or((0, 0), |cluster| (cluster.generation.get(), cluster.revision_of_backup.get()))
+        };
+        let (_, (cluster_generation, known_revision)) = self.read(false, known).await?;
+        // A cluster that takes no catalogs must not log the command: that would close the way back to 0.3.0.
+        if let Some(part) = part.filter(|part| cluster_generation != 0 && part.revision > known_revision) {
+            let CatalogPart { cluster_generation: generation, revision, index, last, bytes } = part;
+            let part = proto::ReportCatalog { sds, process_id, generation, revision, index, last, bytes };
+            self.propose(None, Body::ReportCatalog(part)).await?;
+        }
+        Ok(Response::new(ReportCatalogReply { cluster_generation, known_revision }))
     }
 
     async fn freeze_pg(&self, request: Request<FreezePgRequest>) -> Result<Response<FrozenPg>, Status> {

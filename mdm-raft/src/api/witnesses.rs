@@ -111,7 +111,7 @@ impl Api {
         let what = format!(
             "{who} has followed this cluster to revision {}, which this MDM lacks (it is at {}): its files are older than the \
              cluster. Stop it and put the right ones back, or begin again from what there is: `pflex cluster backup`, then \
-             `pflex cluster restore`",
+             `pflex cluster restore`; without any files, `pflex cluster restore --from-servers`",
             point.revision,
             self.look(State::revision)
         );
@@ -167,7 +167,8 @@ impl Api {
         Some(format!(
             "these MDMs' files are older than the cluster: {named} followed it to revision {newest}, which is not in them. They \
              are refused and keep what they hold. Stop these MDMs and put the right files back; if these are the newest there \
-             are, save them with `pflex cluster backup FILE` and begin again with `pflex cluster restore FILE`"
+             are, save them with `pflex cluster backup FILE` and begin again with `pflex cluster restore FILE`; if the MDMs \
+             were initialised again, use `pflex cluster restore --from-servers`"
         ))
     }
 }

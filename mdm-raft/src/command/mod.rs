@@ -20,6 +20,8 @@ pub const COMMAND_VERSION: u32 = 9;
 pub const LAYERS_VERSION: u32 = 7;
 /// From which version on users can ask for snapshots, restores and shrinking.
 pub const SNAPSHOTS_VERSION: u32 = 8;
+/// From which version on a restored cluster adopts the catalogs of its servers.
+pub const CATALOG_VERSION: u32 = 9;
 /// What binaries apply that do not say which version they know.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -34,6 +36,7 @@ impl Body {
     /// stop at what they do not know.
     pub fn since(&self) -> u32 {
         match self {
+            Self::ReportCatalog(_) => CATALOG_VERSION,
             Self::MapVolumeIf(_) | Self::SetAccessLimit(_) | Self::SetLabels(_) => PROPERTIES_VERSION,
             _ if self.refers_by_id() => PROPERTIES_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key == "password.min_length") => 8,

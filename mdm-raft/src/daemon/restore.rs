@@ -1,4 +1,4 @@
-//! `pflex cluster restore`: a backup becomes the store of one MDM, which then is a cluster of its own, to be grown with
+//! `pflex cluster restore`: a backup, or an empty state, becomes the store of one MDM, which then is a cluster of its own, to be grown with
 //! `add-node` (rule S19).
 //!
 //! One member only: two stores made of two backups would be one group with two pasts.
@@ -10,7 +10,8 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use pflex_proto::ids::{ClusterGeneration, ClusterId, Revision, StoreUuid};
+use pflex_common::{certificate::cluster_authorities, net::Endpoint};
+use pflex_proto::ids::{ClusterGeneration, ClusterId, LogTime, Revision, StoreUuid};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use uuid::Uuid;
 
@@ -18,7 +19,11 @@ use super::MdmConfig;
 use crate::{
     backup::{BackupError, BackupReader},
     raft::{MdmNode, RaftGroup, StoreError, StoreIdentity},
-    state::{RestoreError as StateError, State},
+    state::{
+        RestoreError as StateError, RestoredState, State,
+        limits::MAX_AUTHORITIES,
+        model::{Authority, Generation},
+    },
 };
 
 /// Why nothing was restored; nothing was changed.
@@ -48,12 +53,23 @@ pub enum RestoreError {
         /// What is wrong.
         source: StateError,
     },
+    /// The empty state that the servers are to fill cannot be made.
+    #[error("cannot make an empty state: {0}")]
+    Empty(#[source] StateError),
     /// The configuration is another cluster's.
     #[error("backup {} is of cluster {found}, the configuration of {expected}; set `cluster` to the backup's", path.display())]
     OtherCluster {
         /// The file.
         path: PathBuf,
         /// The file's cluster.
+        found: ClusterId,
+        /// The configuration's.
+        expected: ClusterId,
+    },
+    /// The CA certificate is another cluster's.
+    #[error("the CA certificate is of cluster {found}, the configuration of {expected}")]
+    OtherAuthority {
+        /// The certificate's cluster.
         found: ClusterId,
         /// The configuration's.
         expected: ClusterId,
@@ -99,17 +115,59 @@ pub fn restore(config: &MdmConfig, path: &Path) -> Result<Restored, RestoreError
     if found != config.cluster {
         return Err(RestoreError::OtherCluster { path: path.into(), found, expected: config.cluster });
     }
-    let mut secret = [0; 32];
-    SystemRandom::new().fill(&mut secret).map_err(|_| RestoreError::Randomness)?;
-    let wall_seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs());
-    let restored = State::restored(rows.into_iter(), wall_seconds, secret)
+    let restored = State::restored(rows.into_iter(), wall_seconds(), new_secret()?)
         .map_err(|source| RestoreError::State { path: path.into(), source })?;
+    make_store(config, &restored, Revision(head.revision), (head.term, head.index))
+}
 
+/// Makes the member's store without a backup; the servers fill it when they connect.
+///
+/// `certificates` are those of the CAs that the servers trust, as PEM, or none if the cluster has no TLS.
+///
+/// # Errors
+/// See [`RestoreError`]; then there is no store that would start.
+pub fn restore_from_servers(config: &MdmConfig, certificates: Option<&str>) -> Result<Restored, RestoreError> {
+    let own = certificates.map(cluster_authorities).unwrap_or_default();
+    if let Some((found, _)) = own.keys().find(|(cluster, _)| *cluster != config.cluster) {
+        return Err(RestoreError::OtherAuthority { found: *found, expected: config.cluster });
+    }
+    // One generation stays free for the CA that the restored cluster makes.
+    let authorities = own.into_iter().rev().take(MAX_AUTHORITIES - 1).map(|((_, generation), certificate)| Authority {
+        generation: Generation(generation),
+        certificate,
+        between: String::new(),
+        made_at_ms: 0,
+        since: LogTime(0),
+    });
+    // Processes on other hosts are known only by their certificates, so without TLS they need an open cluster.
+    let closed = certificates.is_some() || config.addresses.api.parse::<Endpoint>().is_ok_and(|api| api.is_local());
+    let restored = State::without_backup(config.cluster, closed, authorities.collect(), wall_seconds(), new_secret()?)
+        .map_err(RestoreError::Empty)?;
+    make_store(config, &restored, Revision(0), (0, 0))
+}
+
+fn make_store(
+    config: &MdmConfig,
+    restored: &RestoredState,
+    backup_revision: Revision,
+    (term, index): (u64, u64),
+) -> Result<Restored, RestoreError> {
     let store = config.store.unwrap_or_else(|| StoreUuid(Uuid::new_v4()));
     let identity = StoreIdentity { cluster: config.cluster, node: config.id, store };
     let node =
         MdmNode { raft_address: config.addresses.raft.clone(), api_address: config.addresses.api.clone(), store };
-    RaftGroup::restore_store(&config.dir, identity, node, &restored, (head.term, head.index))?;
-    let backup_revision = Revision(head.revision);
+    // The term skips as far as the revision, so that it is above that of an earlier restore too.
+    let further = restored.revision.get().saturating_sub(backup_revision.get() + State::RESTORE_SKIP);
+    RaftGroup::restore_store(&config.dir, identity, node, restored, (term + further, index))?;
     Ok(Restored { cluster: config.cluster, generation: restored.generation, backup_revision, store })
+}
+
+fn new_secret() -> Result<[u8; 32], RestoreError> {
+    let mut secret = [0; 32];
+    SystemRandom::new().fill(&mut secret).map_err(|_| RestoreError::Randomness)?;
+    Ok(secret)
+}
+
+fn wall_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
 }

@@ -42,6 +42,8 @@ pub enum MapChange {
     Removed(ObjectRef),
     /// A recovery is over (S19).
     RecoveryEnded,
+    /// A catalog has changed which volume ids count as deleted, which only a full map can say (S19).
+    CatalogAdopted,
 }
 
 /// Names an object that is gone.
@@ -111,6 +113,19 @@ impl State {
         if self.config.changes().any(|(_, before, _)| before.is_some_and(recovering)) && !self.is_recovering() {
             changes.push(MapChange::RecoveryEnded);
         }
+        if self.has_adopted_catalog() {
+            changes.push(MapChange::CatalogAdopted);
+        }
         changes
+    }
+
+    /// Whether the running apply has adopted a catalog.
+    pub(super) fn has_adopted_catalog(&self) -> bool {
+        self.config.changes().any(|(_, before, now)| match (before, now) {
+            (Some(ConfigRow::Cluster(before)), Some(ConfigRow::Cluster(now))) => {
+                before.revision_of_backup != now.revision_of_backup
+            }
+            _ => false,
+        })
     }
 }

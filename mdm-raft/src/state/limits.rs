@@ -82,6 +82,8 @@ pub const MAX_REPORTED_GROUPS: usize = 1_024;
 pub const MAX_REPORTED_VOLUMES: usize = 16_384;
 /// Groups that devices report after a restore and the backup does not know: pools that came after it.
 pub const MAX_UNKNOWN_GROUPS: usize = 65_536;
+/// Parts of a server's catalog, of 512 KiB each: twice the map of a cluster with the most volumes.
+pub const MAX_CATALOG_PARTS: usize = 512;
 
 /// Sessions open at once.
 pub const MAX_SESSIONS: usize = 65_536;

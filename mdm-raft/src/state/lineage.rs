@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use pflex_common::map::id_ranges::{IdRange, subtract};
 use pflex_proto::{
     followed::{Followed, LeadershipMark},
     ids::{Revision, VolumeId, VtreeId},
@@ -91,17 +92,18 @@ impl State {
 
     /// These trees are known again after a restore, so servers may free their chunks once they are deleted.
     pub(super) fn account_for(&mut self, trees: &BTreeSet<VtreeId>) {
-        let Some(mut cluster) = self.cluster().filter(|_| !trees.is_empty()).cloned() else { return };
-        let mut left = Vec::new();
-        for (mut first, last) in cluster.lineage.unaccounted {
-            for tree in trees.range(VtreeId(first.get())..).take_while(|tree| tree.get() <= last.get()) {
-                left.push((first, VolumeId(tree.get().saturating_sub(1))));
-                first = VolumeId(tree.get()).next();
-            }
-            left.push((first, last));
-        }
-        left.retain(|(first, last)| first <= last);
-        cluster.lineage.unaccounted = left;
+        let ids = trees.iter().map(|tree| (VolumeId(tree.get()), VolumeId(tree.get())));
+        self.update_unaccounted(ids.collect(), Vec::new());
+    }
+
+    /// From now on the ids in `accounted` are alive or deleted, and nothing is known of those in `unknown`.
+    pub(super) fn update_unaccounted(&mut self, mut accounted: Vec<IdRange>, mut unknown: Vec<IdRange>) {
+        let Some(mut cluster) = self.cluster().cloned() else { return };
+        unknown.retain(|(first, last)| first <= last);
+        accounted.extend(&unknown);
+        unknown.extend(subtract(&cluster.lineage.unaccounted, accounted));
+        unknown.sort_unstable();
+        cluster.lineage.unaccounted = unknown;
         self.config.put(ConfigRow::Cluster(cluster));
     }
 

@@ -55,10 +55,10 @@ pub use why::{Cause, Explanation};
 
 use self::{
     model::{
-        Authority, AuthorityKey, BadTokens, Cluster, ClusterMetrics, Counters, Credential, Cut, Device, Domain, Event,
-        EvictionHold, FaultSet, GroupReports, Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken, KeptOutcome,
-        KnownTree, Mapping, MdmStores, Node, NodeMetadata, Password, Pg, Policy, Pool, Position, Properties, Sdc, Sds,
-        SecretRow, Session, Settings, TokenChain, User, Volume, VolumeTree,
+        Authority, AuthorityKey, BadTokens, CatalogPart, Cluster, ClusterMetrics, Counters, Credential, Cut, Device,
+        Domain, Event, EvictionHold, FaultSet, GroupReports, Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken,
+        KeptOutcome, KnownTree, Mapping, MdmStores, Node, NodeMetadata, Password, Pg, Policy, Pool, Position,
+        Properties, Sdc, Sds, SecretRow, Session, Settings, TokenChain, User, Volume, VolumeTree,
     },
     names::Names,
     rows::{
@@ -122,6 +122,7 @@ pub struct State {
     cuts: Tracked<Cut>,
     policies: Tracked<Policy>,
     known_trees: Tracked<KnownTree>,
+    catalog_parts: Tracked<CatalogPart>,
     jobs: Tracked<Job>,
     mappings: Tracked<Mapping>,
     properties: Tracked<Properties>,
@@ -145,8 +146,8 @@ pub struct State {
 macro_rules! each_table {
     ($state:expr, $table:ident => $code:expr) => {{
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
-            sdcs nodes history metadata health heartbeats metrics pgs volumes trees cuts policies known_trees jobs mappings
-            properties tokens bad_tokens events group_reports users passwords credentials authorities authority_keys join_tokens);
+            sdcs nodes history metadata health heartbeats metrics pgs volumes trees cuts policies known_trees catalog_parts jobs
+            mappings properties tokens bad_tokens events group_reports users passwords credentials authorities authority_keys join_tokens);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         $({ let $table = &mut $state.$field; $code; })*
@@ -195,6 +196,7 @@ impl State {
                 LayersRow::Cut => self.cuts.load(key, value),
                 LayersRow::Policy => self.policies.load(key, value),
                 LayersRow::Known => self.known_trees.load(key, value),
+                LayersRow::Catalog => self.catalog_parts.load(key, value),
             },
             Table::RebuildJobs => self.jobs.load(key, value),
             Table::VolumeMappings => self.mappings.load(key, value),

@@ -6,19 +6,24 @@
 
 use std::collections::BTreeMap;
 
-use pflex_proto::ids::{ClusterGeneration, Epoch, KeyId, LogTime, ProcessId, Revision, VolatilityId, VolumeEpoch};
+use pflex_proto::ids::{
+    ClusterGeneration, ClusterId, Epoch, KeyId, LogTime, ProcessId, Revision, VolatilityId, VolumeEpoch,
+};
 
 use super::{
     LoadError, State, StoredRow,
     model::{
-        Cluster, Event, GroupReports, Kind, KnownConfig, MdmStores, Moment, Position, Secret, SecretRow, Severity,
-        VolumeData,
+        Authority, CatalogRecovery, Cluster, Counters, Event, GroupReports, Kind, KnownConfig, MdmStores, Moment,
+        Position, Secret, SecretRow, Severity, VolumeData,
     },
     rows::cluster::{ConfigKey, ConfigRow},
 };
+use crate::command::CATALOG_VERSION;
 
 /// More than any cluster counts in its life: a million a second for twelve days.
 const SKIP: u64 = 1 << 40;
+/// More than any cluster applies, so wall-clock seconds times this are ahead of every earlier restore.
+const COMMANDS_PER_SECOND: u64 = 1 << 20;
 /// For ids of 32 bits: 16 million is far above each limit, and leaves room for 255 restores.
 const SKIP_SHORT: u32 = 1 << 24;
 
@@ -68,17 +73,48 @@ impl State {
         wall_seconds: u64,
         secret: [u8; 32],
     ) -> Result<RestoredState, RestoreError> {
-        let mut state = Self::load(rows)?;
+        Self::begin_recovery(Self::load(rows)?, wall_seconds, secret, false)
+    }
+
+    /// The beginning of a cluster that has no backup, and gets its state from the catalogs of its servers. It trusts the
+    /// certificates of `authorities`, and with `closed` only callers that it knows.
+    ///
+    /// # Errors
+    /// See [`RestoreError`].
+    pub fn without_backup(
+        id: ClusterId,
+        closed: bool,
+        authorities: Vec<Authority>,
+        wall_seconds: u64,
+        secret: [u8; 32],
+    ) -> Result<RestoredState, RestoreError> {
+        let mut state = Self::default();
+        state.config.put(ConfigRow::Cluster(Cluster::new(id, KeyId(1), closed)));
+        state.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..Position::default() }));
+        authorities.into_iter().for_each(|authority| state.authorities.put(authority));
+        Self::begin_recovery(state, wall_seconds, secret, true)
+    }
+
+    fn begin_recovery(
+        mut state: Self,
+        wall_seconds: u64,
+        secret: [u8; 32],
+        without_backup: bool,
+    ) -> Result<RestoredState, RestoreError> {
         let cluster = state.cluster().cloned().ok_or(RestoreError::NotBootstrapped)?;
         // Two restores of one backup must not have one generation.
         let generation = ClusterGeneration(wall_seconds.max(cluster.generation.get() + 1));
         let before = state.position();
-        let position = Position { revision: Revision(before.revision.get() + SKIP), ..before };
+        // An earlier restore, of this backup or of none, may have gone beyond the backup's numbers by more than a skip.
+        let floor = wall_seconds.saturating_mul(COMMANDS_PER_SECOND);
+        let revision = Revision((before.revision.get() + SKIP).max(floor));
+        let position =
+            Position { revision, command_version_used: CATALOG_VERSION.max(before.command_version_used), ..before };
 
-        let devices_of_backup = Some(state.counters().device);
-        let last_volume = state.counters().volume;
+        let Counters { device: last_device, sds: last_server, volume: last_volume, .. } = state.counters();
+        let devices_of_backup = Some(last_device);
         state.note_what_the_backup_knows(cluster.generation);
-        state.skip_ahead()?;
+        state.skip_ahead(floor)?;
         let lineage = state.lineage_after_restore(last_volume);
         state.take_out_of_service();
         state.forget_clients_and_mdms();
@@ -93,7 +129,9 @@ impl State {
             recovering: true,
             devices_of_backup,
             volumes_unnamed: false,
-            revision_of_backup: before.revision,
+            // A backup without devices may be of an empty cluster that was started in the place of the lost one.
+            revision_of_backup: if last_device.get() == 0 { Revision(0) } else { before.revision },
+            catalogs: Some(CatalogRecovery { last_server, without_backup }),
             lineage,
             ..cluster
         }));
@@ -105,7 +143,10 @@ impl State {
             severity: Severity::Critical,
             kind: "cluster.restore".to_owned(),
             object: "cluster".to_owned(),
-            what: format!("restored from a backup of revision {}; later changes are lost", before.revision),
+            what: match without_backup {
+                true => "is being rebuilt from the catalogs of its servers, without a backup".to_owned(),
+                false => format!("restored from a backup of revision {}", before.revision),
+            },
             who: "cluster restore".to_owned(),
             parts: Vec::new(),
         });
@@ -119,7 +160,7 @@ impl State {
         Ok(RestoredState { state, revision: position.revision, log_time: position.log_time, generation })
     }
 
-    fn skip_ahead(&mut self) -> Result<(), RestoreError> {
+    fn skip_ahead(&mut self, floor: u64) -> Result<(), RestoreError> {
         let short = |id: u32| id.checked_add(SKIP_SHORT).ok_or(RestoreError::UsedUp);
         let mut counters = self.counters();
         counters.domain.0 = short(counters.domain.0)?;
@@ -130,8 +171,8 @@ impl State {
         counters.sdc.0 = short(counters.sdc.0)?;
         counters.node = short(counters.node)?;
         counters.volume.0 += SKIP;
-        counters.token.0 += SKIP;
-        counters.client.0 += SKIP;
+        counters.token.0 = floor.max(counters.token.0 + SKIP);
+        counters.client.0 = floor.max(counters.client.0 + SKIP);
         counters.cut.0 += SKIP;
         counters.job.0 += SKIP;
         self.config.put(ConfigRow::Counters(counters));
@@ -207,6 +248,7 @@ impl State {
         before.into_iter().for_each(|pg| drop(self.group_reports.remove(pg)));
         let before: Vec<_> = self.known_trees.keys().collect();
         before.into_iter().for_each(|tree| drop(self.known_trees.remove(tree)));
+        self.take_catalog_parts();
         for pg in self.pgs.values() {
             let base = KnownConfig {
                 generation,

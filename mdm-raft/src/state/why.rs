@@ -131,9 +131,11 @@ impl State {
                         group is served until every SDS has reported and `pflex cluster end-recovery` was said (S19)";
             causes.push(by(what, restored));
         }
+        causes.extend(self.pools_waiting_for_servers().into_iter().map(|(_, what)| by(what, restored)));
         causes.extend(
             self.awaited_sds()
                 .into_iter()
+                .filter(|sds| !self.has_returned(*sds))
                 .map(|sds| by(format!("{} not reported since the restore", self.what_is_awaited(sds)), restored)),
         );
         let unknown: Vec<String> = self.unknown_groups().map(|row| row.pg.to_string()).take(LISTED).collect();
@@ -337,7 +339,7 @@ impl State {
         }));
         causes.extend(self.devices_of(sds.id).flat_map(|device| self.drain_causes(device, now)));
         causes.extend(self.flapping(Component { kind: Kind::Sds, id: sds.id.get() }));
-        if self.awaited_sds().contains(&sds.id) {
+        if self.awaited_sds().contains(&sds.id) && !self.has_returned(sds.id) {
             causes.insert(
                 0,
                 says(format!(

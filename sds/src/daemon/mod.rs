@@ -6,6 +6,7 @@
 //! it waits for them.
 
 mod acceptor;
+mod catalog;
 mod config;
 mod cuts;
 mod devices;
@@ -52,7 +53,7 @@ pub enum SdsError {
     #[error(transparent)]
     File(#[from] DurableError),
     /// Its identity file is not one.
-    #[error("{path} is damaged or of a newer release: {why}; restore it, or use an empty data directory")]
+    #[error("{path} is damaged or of a newer release: {why}; put back a copy, or remove this one file")]
     Identity {
         /// Which.
         path: PathBuf,

@@ -1,11 +1,16 @@
-//! What an SDS says when it registers: first who it is, then, to a cluster that was restored from a backup, what it knew
-//! before (S19), and then which devices it has opened.
+//! What an SDS says when it registers: first who it is, and then which devices it has opened. A restored cluster gets the
+//! catalog before the first step and the devices' configurations before the second (S19).
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use pflex_common::{
     host,
-    mdm::MdmClient,
+    mdm::{MdmClient, MdmError},
     registration::{self, Registered, RegistrationError},
 };
 use pflex_proto::{
@@ -15,14 +20,16 @@ use pflex_proto::{
 };
 
 use super::{
-    SdsConfig, SdsError,
+    SdsConfig, SdsError, catalog,
     devices::{Heard, OpenDevice, Terms},
     identity::Identity,
     recovery::Reporter,
 };
 
 /// Between two attempts to report and register with a cluster that is restored meanwhile.
-const PAUSE: Duration = Duration::from_millis(500);
+const PAUSE: Duration = Duration::from_secs(1);
+/// Between offers of the catalog while the introduction is not answered.
+const OFFER_EVERY: Duration = Duration::from_secs(1);
 
 /// What registering the devices gives.
 pub(super) struct Devices {
@@ -56,6 +63,8 @@ pub(super) struct Registration<'a> {
     pub(super) client: &'a MdmClient,
     pub(super) process: ProcessId,
     pub(super) addresses: pb::Addresses,
+    /// The generation of the restored cluster that has the catalog, or a newer one; 0: none.
+    pub(super) offered_to: AtomicU64,
 }
 
 impl Registration<'_> {
@@ -63,7 +72,7 @@ impl Registration<'_> {
     /// Nothing is registered: the cluster goes on with what it knows of this server's devices, so that a restart does not
     /// cost their copies' place (S2).
     pub(super) async fn introduce(&self, identity: &mut Identity) -> Result<Terms, SdsError> {
-        let introduced = self.register(identity, None).await;
+        let introduced = self.introduction(identity).await;
         let Registered { cluster, reply } = introduced.map_err(|error| self.explain(error))?;
         identity.join(cluster)?;
         let life = |device: KnownDevice| {
@@ -84,13 +93,17 @@ impl Registration<'_> {
     /// Registers the opened devices, after the cluster has heard what it waits for. From here on its generation is
     /// followed, and no older one.
     pub(super) async fn devices(&self, identity: &mut Identity, open: &[OpenDevice]) -> Result<Devices, SdsError> {
+        let mut logged = String::new();
         loop {
             let why = match self.try_devices(identity, open).await {
                 Ok(registered) => return registered,
                 Err(RegistrationError::ReportFirst { why }) => why,
                 Err(error) => return Err(self.explain(error)),
             };
-            tracing::warn!(why, "reporting to the restored cluster again");
+            if why != logged {
+                tracing::warn!(why, "cannot register with the restored cluster yet");
+                logged = why;
+            }
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -100,7 +113,7 @@ impl Registration<'_> {
         identity: &mut Identity,
         open: &[OpenDevice],
     ) -> Result<Result<Devices, SdsError>, RegistrationError> {
-        let Registered { reply: introduced, .. } = self.register(identity, None).await?;
+        let Registered { reply: introduced, .. } = self.introduction(identity).await?;
         let generation = ClusterGeneration(introduced.cluster_generation);
         if introduced.awaited {
             let (client, name, process) = (self.client, self.config.name.as_str(), self.process);
@@ -109,7 +122,7 @@ impl Registration<'_> {
                 let reported = reporter.report(device).await;
                 reported.map_err(|error| RegistrationError::ReportFirst { why: error.to_string() })?;
             }
-            tracing::info!(%generation, "told the restored cluster what was known before");
+            tracing::debug!(%generation, "reported the placement groups to the restored cluster");
         }
         let mut rows: Vec<_> = open.iter().map(row).collect();
         let Registered { cluster, reply } = self.register(identity, Some(rows.clone())).await?;
@@ -147,6 +160,53 @@ impl Registration<'_> {
             row.device_id = id;
         }
         Ok((DeviceId(id), Revision(reply.revision)))
+    }
+
+    /// Introduces this server. A restored cluster gets the catalog first, because it may not know the server or its devices.
+    async fn introduction(&self, identity: &Identity) -> Result<Registered, RegistrationError> {
+        loop {
+            let offered_to = self.offered_to.load(Ordering::Relaxed);
+            let introduced = tokio::select! {
+                biased;
+                introduced = self.register(identity, None) => introduced,
+                never = self.keep_offering(identity) => match never {},
+            };
+            let is_final = match &introduced {
+                Ok(Registered { reply, .. }) => reply.cluster_generation <= identity.generation().0.max(offered_to),
+                // With TLS, a cluster refuses the certificate of a server that it does not know.
+                Err(error) => !matches!(error, RegistrationError::Refused { .. }),
+            };
+            if is_final || identity.cluster().is_none() {
+                return introduced;
+            }
+            match self.offer(identity).await {
+                Ok(()) if self.offered_to.load(Ordering::Relaxed) == offered_to => return introduced,
+                Ok(()) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot send the catalog to the restored cluster yet");
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// For a server that the restored cluster does not know: its introduction is retried until a catalog has added it.
+    async fn keep_offering(&self, identity: &Identity) -> Infallible {
+        loop {
+            tokio::time::sleep(OFFER_EVERY).await;
+            if identity.cluster().is_some() {
+                // The introduction logs why the MDMs do not answer.
+                drop(self.offer(identity).await);
+            }
+        }
+    }
+
+    async fn offer(&self, identity: &Identity) -> Result<(), MdmError> {
+        let followed = identity.generation().max(ClusterGeneration(self.offered_to.load(Ordering::Relaxed)));
+        if let Some(generation) = catalog::offer(self.config, self.client, self.process, followed).await? {
+            self.offered_to.store(generation.0, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Without devices it only introduces itself. Only what no waiting can cure is an error.

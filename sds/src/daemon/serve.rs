@@ -25,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::{
-    Carried, Ended, Reload, SdsConfig, SdsError, Server, acceptor, cuts, devices, health, identity::Identity, liveness,
-    planes, registration, registration::Registration, reload, reopen, reports, roster, service, watchdog,
+    Carried, Ended, Reload, SdsConfig, SdsError, Server, acceptor, catalog, cuts, devices, health, identity::Identity,
+    liveness, planes, registration, registration::Registration, reload, reopen, reports, roster, service, watchdog,
 };
 use crate::{
     metrics,
@@ -55,7 +55,8 @@ pub(super) async fn serve(
     let ports = Ports::take(&config).await?;
     pflex_common::startup::announce_listening();
     let Known { mut identity, client, without_dir } = Known::find(&config, emptied).await?;
-    let registration = Registration { config: &config, client: &client, process, addresses: ports.addresses(&config) };
+    let addresses = ports.addresses(&config);
+    let registration = Registration { config: &config, client: &client, process, addresses, offered_to: 0.into() };
 
     let opened_at = MonotonicTime::now();
     let (cluster, id, devices::Devices { open, refused, meta }, known) = tokio::select! {
@@ -95,6 +96,7 @@ pub(super) async fn serve(
     let until = Shutdown::new();
     let watching = until.clone().drop_guard();
     let watcher = map::watch(server.client.clone(), ComponentKind::Sds, id.0, until);
+    let watcher = catalog::Recorder::new(&config.data_dir, id, (generation, registered)).spawn(watcher);
     let tasks = start_tasks(&server, &watcher, ports.data, report_queue);
     let newcomers = reload::Newcomers {
         server: &server,

@@ -54,35 +54,14 @@ impl NewCluster {
 
 async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service: bool) -> Result<(), Failure> {
     let dir = std::path::absolute(dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))?;
-    let endpoint = |port| {
-        let parsed = format!("{address}:{port}").parse::<Endpoint>();
-        parsed.map_err(|error| {
-            Failure::new(Exit::Usage, format!("--address {address}: {error}")).remedy("give a host, without a port")
-        })
-    };
-    let (api, raft) = (endpoint(MDM_API)?, endpoint(MDM_RAFT)?);
+    let file = only_member(ClusterId(Uuid::new_v4()), address, &dir)?;
+    let api = file.members[0].api.clone();
     let refuse = |exit, why: String| Failure::new(exit, format!("begin a cluster in {}: {why}", dir.display()));
-    if api.is_wildcard() {
-        return Err(refuse(
-            Exit::Usage,
-            format!("nobody finds an MDM at {address}; give an address that other hosts reach"),
-        ));
-    }
     let path = dir.join("mdm.toml");
     if path.exists() {
         return Err(refuse(Exit::Conflict, "there is the configuration of an MDM already".to_owned()));
     }
     make_private(&dir)?;
-    let file = MdmConfigFile {
-        cluster: ClusterId(Uuid::new_v4()),
-        id: FIRST,
-        data_dir: dir.clone(),
-        listen_api: None,
-        listen_raft: None,
-        members: vec![MemberFile { id: FIRST, api: api.clone(), raft, store: StoreUuid(Uuid::new_v4()) }],
-        join: None,
-        limits: pflex_mdm::daemon::Limits::default(),
-    };
     let config = MdmConfig::try_from(file.clone()).map_err(|error| refuse(Exit::Usage, error.to_string()))?;
     let certificates = Certificates::in_data_dir(&dir);
     let key = PublicKey::of(certificates.own_key()?.public_key_raw());
@@ -96,10 +75,7 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
     certificates.write(&given)?;
 
     // Last: without it nothing was begun.
-    let mut table = Table::try_from(&file).map_err(|error| refuse(Exit::Failed, error.to_string()))?;
-    name_certificates(&mut table, &certificates);
-    let text = format!("# The first MDM of its cluster. Others come with `pflex cluster join-token create`.\n{table}");
-    durable::replace_private(&path, text.as_bytes()).map_err(|error| Failure::io(&error, error.io().kind().into()))?;
+    write_config(&path, &file)?;
     eprintln!("the password of {user} is shown this once");
     if !for_service {
         if let Err(failure) = enter(address, api, certificates.dir()) {
@@ -114,6 +90,39 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
         .column("user", "USER", user)
         .column("password", "PASSWORD", password);
     tool.print(&Document::One(row))
+}
+
+/// The configuration of a cluster's only MDM, which others reach at `address`.
+pub(super) fn only_member(cluster: ClusterId, address: &str, dir: &Path) -> Result<MdmConfigFile, Failure> {
+    let endpoint = |port| {
+        let parsed = format!("{address}:{port}").parse::<Endpoint>();
+        parsed.map_err(|error| {
+            Failure::new(Exit::Usage, format!("--address {address}: {error}")).remedy("give a host, without a port")
+        })
+    };
+    let (api, raft) = (endpoint(MDM_API)?, endpoint(MDM_RAFT)?);
+    if api.is_wildcard() {
+        let why = format!("nobody finds an MDM at {address}; give an address that other hosts reach");
+        return Err(Failure::new(Exit::Usage, why));
+    }
+    Ok(MdmConfigFile {
+        cluster,
+        id: FIRST,
+        data_dir: dir.to_owned(),
+        listen_api: None,
+        listen_raft: None,
+        members: vec![MemberFile { id: FIRST, api, raft, store: StoreUuid(Uuid::new_v4()) }],
+        join: None,
+        limits: pflex_mdm::daemon::Limits::default(),
+    })
+}
+
+/// Writes the configuration, with the certificates in its data directory.
+pub(super) fn write_config(path: &Path, file: &MdmConfigFile) -> Result<(), Failure> {
+    let mut table = Table::try_from(file).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
+    name_certificates(&mut table, &Certificates::in_data_dir(&file.data_dir));
+    let text = format!("# The first MDM of its cluster. Others come with `pflex cluster join-token create`.\n{table}");
+    durable::replace_private(path, text.as_bytes()).map_err(|error| Failure::io(&error, error.io().kind().into()))
 }
 
 /// Commands of this user go to the cluster from now on.

@@ -13,7 +13,7 @@ use pflex_mdm::daemon::{ConfigError, MdmConfig, MdmConfigFile};
 use pflex_proto::pb::{ClusterStatusRequest, cluster_client::ClusterClient};
 
 use crate::{
-    daemon::Settings,
+    daemon::{Certificates, Settings},
     error::{Exit, Failure},
 };
 
@@ -33,6 +33,16 @@ impl MdmFile {
     pub(super) fn load(path: &Path) -> Result<Self, Failure> {
         let settings = Settings::read("mdm", path)?;
         let (file, tls) = (settings.parse::<MdmConfigFile>()?, settings.tls_dir().map(Path::to_owned));
+        Self::new(path, file, tls)
+    }
+
+    /// A configuration that is yet to be written to `path`, with its certificates in its data directory.
+    pub(super) fn unwritten(path: &Path, file: MdmConfigFile) -> Result<Self, Failure> {
+        let tls = Certificates::in_data_dir(&file.data_dir).dir().to_owned();
+        Self::new(path, file, Some(tls))
+    }
+
+    fn new(path: &Path, file: MdmConfigFile, tls: Option<PathBuf>) -> Result<Self, Failure> {
         let others = match &file.join {
             Some(join) => join.mdm.clone(),
             None => file.members.iter().map(|member| member.api.clone()).collect(),

@@ -10,6 +10,7 @@ mod mdm_file;
 mod members;
 mod readdress;
 mod restore;
+mod restore_from_servers;
 mod secure;
 mod upgrade;
 
@@ -160,16 +161,21 @@ pub(super) enum Verb {
         #[arg(long)]
         stale: bool,
     },
-    /// Begin again from a backup, when the MDMs are lost: makes the store of one MDM.
+    /// Bring the cluster back when the MDMs are lost, from a backup or from the servers: makes the store of one MDM.
     #[command(
-        after_help = "Everything decided after the backup was made is lost. The MDM of the configuration becomes a \
-        cluster\nof its own; others join it with `add-node`, with empty stores. Placement groups are served only after\n\
-        `pflex cluster end-recovery`. Refused while an MDM of the configuration knows of a leader.\n\n\
-        Example:\n  pflex cluster restore /backup/pflex-2026-01-31 --config /etc/pflex/mdm.toml"
+        after_help = "Pools, servers, clients, volumes, snapshots and mappings come from the storage servers, as they were \
+        last. Users, schedules,\nlabels and settings come from the backup, if there is one. The MDM of the configuration \
+        becomes a cluster of its own;\nothers join it with `add-node`, with empty stores. Placement groups are served only \
+        after `pflex cluster end-recovery`.\nRefused while an MDM of the configuration knows of a leader.\n\n\
+        Examples:\n  pflex cluster restore /backup/pflex-2026-01-31 --config /etc/pflex/mdm.toml\n  \
+        pflex cluster restore --from-servers --ca ca-cert.pem --config /etc/pflex/mdm.toml"
     )]
     Restore {
         /// The backup.
-        file: PathBuf,
+        #[arg(required_unless_present = "from_servers")]
+        file: Option<PathBuf>,
+        #[command(flatten)]
+        servers: restore_from_servers::FromServers,
         /// The configuration of the MDM that is to begin; its `data_dir` must hold no store.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
@@ -200,7 +206,8 @@ pub(super) enum Verb {
     #[command(
         after_help = "Each SDS reports the newest configurations it knows when it starts; those decide which copies hold every\n\
         acknowledged write. It is refused while one has not reported (`pflex status` names them). A group whose only\n\
-        in-sync copies are on servers given up stays unavailable until one returns, or `pflex pg force-promote`.\n\n\
+        in-sync copies are on servers given up stays unavailable until they return, or `pflex pg force-promote`.\n\
+        Those that return wait for the others of their pool; run this again to give up the ones that are still missing.\n\n\
         Examples:\n  pflex cluster end-recovery\n  pflex cluster end-recovery --without sds3 --yes"
     )]
     EndRecovery {
@@ -264,7 +271,12 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Certify { role, name, dir } => return join_token::certify(role, &name, &dir, tool).await,
         Verb::Authority { verb } => return authority::run(verb, tool).await,
         Verb::JoinToken { verb } => return join_token::run(verb, tool).await,
-        Verb::Restore { file, config, confirm } => return restore::restore(tool, &file, &config, confirm).await,
+        Verb::Restore { file, servers, config, confirm } => {
+            return match file {
+                Some(file) => restore::restore(tool, &file, &config, confirm).await,
+                None => servers.run(tool, &config, confirm).await,
+            };
+        }
         Verb::Readdress { members, config, dry_run } => {
             return readdress::readdress(tool, &config, members, dry_run);
         }

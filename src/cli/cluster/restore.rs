@@ -1,4 +1,4 @@
-//! `pflex cluster restore` and `end-recovery`: a cluster whose MDMs are lost begins again from a backup (rule S19).
+//! `pflex cluster restore` and `end-recovery`: a cluster whose MDMs are lost comes back from a backup (rule S19).
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use pflex_common::{
 };
 use pflex_mdm::{
     authority::PublicKey,
-    daemon::{self, RestoreError},
+    daemon::{self, RestoreError, Restored},
 };
 use pflex_proto::pb::{EndRecoveryRequest, cluster_client::ClusterClient};
 
@@ -31,36 +31,49 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
     let what = format!("restore {}", backup.display());
     let file = MdmFile::load(config)?;
     let checked = check(backup)?;
-    if let Some(mdm) = file.who_has_a_leader().await {
-        let why = format!("{what}: the cluster has a leader, says the MDM at {mdm}; nothing was changed");
-        return Err(Failure::new(Exit::Conflict, why)
-            .remedy("a restore is for a cluster whose MDMs are lost; replace a lost one with `cluster replace-node`"));
-    }
+    refuse_with_leader(&file, &what).await?;
     if args.dry_run {
         eprintln!("the backup is whole; a restore was not made");
         return tool.print(&Document::One(record(backup, &checked)));
     }
     let cluster = file.resolved.cluster().to_string();
     let deed = format!(
-        "make a new beginning of cluster {cluster} at revision {}, and give up every decision since",
+        "restore cluster {cluster} from revision {}, and give up later changes of users, schedules, labels and settings",
         checked.head.revision
     );
     if !confirm_to(args, &deed, &cluster)? {
         return Ok(());
     }
-    let restored = daemon::restore(&file.resolved, backup).map_err(|error| {
-        let exit = match &error {
-            RestoreError::Open { .. } => Exit::NotFound,
-            RestoreError::Backup { .. } | RestoreError::OtherCluster { .. } | RestoreError::Store(_) => Exit::Conflict,
-            RestoreError::State { .. } | RestoreError::Randomness => Exit::Failed,
-        };
-        Failure::new(exit, format!("{what}: {error}")).cause(error)
-    })?;
+    let restored = daemon::restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
+    finish(tool, &file, config, &restored).await
+}
+
+pub(super) async fn refuse_with_leader(file: &MdmFile, what: &str) -> Result<(), Failure> {
+    let Some(mdm) = file.who_has_a_leader().await else { return Ok(()) };
+    let why = format!("{what}: the cluster has a leader, says the MDM at {mdm}; nothing was changed");
+    Err(Failure::new(Exit::Conflict, why)
+        .remedy("a restore is for a cluster whose MDMs are lost; replace a lost one with `cluster replace-node`"))
+}
+
+pub(super) fn failure(what: &str, error: RestoreError) -> Failure {
+    let exit = match &error {
+        RestoreError::Open { .. } => Exit::NotFound,
+        RestoreError::Backup { .. }
+        | RestoreError::OtherCluster { .. }
+        | RestoreError::OtherAuthority { .. }
+        | RestoreError::Store(_) => Exit::Conflict,
+        RestoreError::State { .. } | RestoreError::Empty(_) | RestoreError::Randomness => Exit::Failed,
+    };
+    Failure::new(exit, format!("{what}: {error}")).cause(error)
+}
+
+/// Gives the restored MDM a certificate if it needs one, and says what comes next.
+pub(super) async fn finish(tool: &Tool, file: &MdmFile, config: &Path, restored: &Restored) -> Result<(), Failure> {
     // A backup has no CA key with which the MDM could renew an expired certificate.
     let is_unusable =
         |dir: &&Path| !dir.join(SERVER_CERTIFICATE).exists() || Certificates::at(dir.into()).is_out_of_date(wall_ms());
     if let Some(dir) = file.tls.as_deref().filter(is_unusable) {
-        replace_certificates(&file, dir).await?;
+        replace_certificates(file, dir).await?;
     }
     eprintln!("restored; next: start it with `pflex mdm --config {}`, add other MDMs with", config.display());
     eprintln!("`pflex cluster add-node`, start every SDS, and then `pflex cluster end-recovery`");

@@ -21,7 +21,7 @@ pub(crate) fn warn_without_data<'a>(names: impl Iterator<Item = &'a str>) {
     let more = if names.len() > NAMED { format!(" and {} more", names.len() - NAMED) } else { String::new() };
     eprintln!(
         "no server had any data of these volumes when the cluster was restored: {}{more}\n\
-        They were never written, or deleted after the backup. Delete them, or map them again if they are right.",
+        They were never written, or deleted after the backup. Mapping a volume again clears this notice.",
         names[..names.len().min(NAMED)].join(", ")
     );
 }

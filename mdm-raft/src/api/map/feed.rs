@@ -25,7 +25,7 @@ use tonic::Status;
 use crate::{
     api::convert,
     raft::{RaftGroup, group::Committed},
-    state::MapEvent,
+    state::{MapChange, MapEvent},
     watch::Watched,
 };
 
@@ -151,7 +151,12 @@ impl MapFeed {
     }
 
     fn publish(&self, revision: Revision, leadership: LeadershipMark, events: &[MapEvent]) {
-        if !events.is_empty() && revision > self.newest_known() {
+        if events.is_empty() || revision <= self.newest_known() {
+            return;
+        }
+        if events.iter().any(|event| event.change == MapChange::CatalogAdopted) {
+            self.restart(revision);
+        } else {
             self.push(convert::update(revision, events), leadership);
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use pflex_proto::{
     followed::LeadershipMark,
-    ids::{ClusterGeneration, ClusterId, KeyId, MdmId, Revision, StoreUuid},
+    ids::{ClusterId, KeyId, MdmId, StoreUuid},
 };
 
 use super::{Context, Effect, Refusal, audit::Deed, done, secret::secret, validate};
@@ -13,7 +13,7 @@ use crate::{
     state::{
         State,
         limits::MAX_MDM_IDS,
-        model::{Cluster, Kind, Lineage, Position, SecretRow},
+        model::{Cluster, Kind, Position, SecretRow},
         rows::cluster::{ConfigKey, ConfigRow},
     },
 };
@@ -35,17 +35,7 @@ impl State {
         if let Some(founding) = &bootstrap.founding {
             self.found(context, founding)?;
         }
-        self.config.put(ConfigRow::Cluster(Cluster {
-            id,
-            generation: ClusterGeneration(1),
-            newest_key: key,
-            recovering: false,
-            devices_of_backup: None,
-            volumes_unnamed: false,
-            revision_of_backup: Revision(0),
-            lineage: Lineage::default(),
-            closed: bootstrap.founding.is_some(),
-        }));
+        self.config.put(ConfigRow::Cluster(Cluster::new(id, key, bootstrap.founding.is_some())));
         self.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
         self.secrets.put(SecretRow { key, secret, last_expiry: None });
         done(0_u64)

@@ -68,7 +68,9 @@ impl State {
             Some(device) => check_known(device, sds, incarnation, same_process, raw)?,
             None if raw.device_id != 0 && !self.is_of_after_the_backup(DeviceId(raw.device_id)) => {
                 let what = format!(
-                    "its superblock says device {}, which this cluster does not know; format it to use it here",
+                    "its superblock says device {}, which this cluster does not know; if the MDMs have lost their state, \
+                     rebuild it with `pflex cluster restore --from-servers`, and otherwise take the device out of the \
+                     configuration",
                     raw.device_id
                 );
                 return Err(Refusal::new(ErrorCode::Precondition, object, what));

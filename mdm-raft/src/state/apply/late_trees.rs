@@ -24,14 +24,17 @@ use crate::{
 impl State {
     /// See the module.
     pub(in crate::state) fn is_dormant(&self, pool: PoolId) -> bool {
+        self.pgs_of(pool).next().is_some()
+            && self.pgs_of(pool).all(|pg| self.is_unserved(pg))
+            && self.devices.values().any(|device| device.awaited && device.pool == Some(pool))
+    }
+
+    /// Whether a placement group has had no primary since the restore, and none of its in-sync replicas is back.
+    pub(super) fn is_unserved(&self, pg: &Pg) -> bool {
         let is_back = |member: &Member| {
             self.devices.get(member.device).is_some_and(|it| !it.awaited && it.incarnation == member.incarnation)
         };
-        let was_never_served = |pg: &Pg| self.group_reports.get(pg.id).is_some_and(|row| row.base.is_some());
-        let is_closed = |pg: &Pg| was_never_served(pg) && !pg.complete().iter().any(is_back);
-        self.pgs_of(pool).next().is_some()
-            && self.pgs_of(pool).all(is_closed)
-            && self.devices.values().any(|device| device.awaited && device.pool == Some(pool))
+        self.group_reports.get(pg.id).is_some_and(|row| row.base.is_some()) && !pg.complete().iter().any(is_back)
     }
 
     pub(super) fn dormant_pools(&self) -> BTreeSet<PoolId> {
@@ -60,8 +63,8 @@ impl State {
         self.forget_known_trees();
     }
 
-    /// At the end of each apply: a pool that has been served never becomes dormant again, whatever it loses later. Pools without
-    /// trees keep their rows, as they do on members of the release before.
+    /// At the end of each apply: a pool that has been served never becomes dormant again, whatever it loses later. In a cluster that
+    /// a release without catalogs has restored, pools without trees keep their rows, as they do on members of that release.
     pub(super) fn forget_reports_of_served_groups(&mut self) {
         if self.group_reports.is_empty()
             || (self.pgs.changes().next().is_none() && self.trees.changes().next().is_none())
@@ -70,7 +73,8 @@ impl State {
         }
         let layered: BTreeSet<PoolId> = self.trees.values().map(|tree| tree.pool).collect();
         let groups = self.group_reports.keys().filter_map(|id| self.pgs.get(id));
-        let served = groups.filter(|pg| pg.config.primary.is_some() && layered.contains(&pg.id.pool));
+        let all = self.catalog_recovery().is_some();
+        let served = groups.filter(|pg| pg.config.primary.is_some() && (all || layered.contains(&pg.id.pool)));
         for id in served.map(|pg| pg.id).collect::<Vec<_>>() {
             self.group_reports.remove(id);
         }

@@ -2,6 +2,7 @@
 
 mod audit;
 mod bad_token;
+mod catalog;
 mod cluster;
 mod copies;
 mod cut;
@@ -12,6 +13,7 @@ mod fault_set;
 mod filling;
 mod health;
 mod joining;
+mod late_servers;
 mod late_trees;
 mod leads;
 mod login;
@@ -119,13 +121,7 @@ impl State {
         let context = Context { revision, previous: position.revision, log_time, wall_time_ms: command.wall_time_ms };
         let outcome = self.execute_once(context, command);
 
-        self.adopt_late_trees();
-        self.forget_reports_of_served_groups();
-        self.drop_orphaned_properties();
-        self.refresh_names();
-        self.follow_cuts(revision);
-        self.refresh_sums();
-        self.follow_jobs(Moment { revision, at: log_time, wall_ms: command.wall_time_ms });
+        self.follow_changes(context);
         if cfg!(debug_assertions) {
             let held = self.check_step().and_then(|()| self.check());
             assert!(held.is_ok(), "log entry {revision} broke an invariant: {held:?}");
@@ -134,6 +130,17 @@ impl State {
         let mut rows = Vec::new();
         each_table!(self, table => table.drain(&mut rows));
         Applied { outcome, rows, events }
+    }
+
+    /// Updates what is derived from the rows that the running command has changed.
+    fn follow_changes(&mut self, Context { revision, log_time, wall_time_ms, .. }: Context) {
+        self.adopt_late_trees();
+        self.forget_reports_of_served_groups();
+        self.drop_orphaned_properties();
+        self.refresh_names();
+        self.follow_cuts(revision);
+        self.refresh_sums();
+        self.follow_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
     }
 
     /// Executes the body, whatever its session.
@@ -219,6 +226,7 @@ impl State {
             Body::BeginLeadership(begin) => self.begin_leadership(context, begin),
             Body::EndRecovery(end) => self.end_recovery(end),
             Body::ReportGroups(report) => self.report_groups(report),
+            Body::ReportCatalog(part) => self.report_catalog(context, part),
             Body::AckTokens(ack) => self.ack_tokens(ack),
             Body::NoteBadTokens(note) => self.note_bad_tokens(context, note),
             Body::JudgeRoom(judge) => self.judge_room(judge),

@@ -121,7 +121,7 @@ impl State {
         }
     }
 
-    fn devices_in(&self, pool: PoolId) -> Vec<DeviceId> {
+    pub(super) fn devices_in(&self, pool: PoolId) -> Vec<DeviceId> {
         self.devices.values().filter(|device| device.pool == Some(pool)).map(|device| device.id).collect()
     }
 

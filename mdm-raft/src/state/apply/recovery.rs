@@ -11,6 +11,7 @@ use pflex_proto::ids::{
 
 use super::{
     Effect, Refusal, done,
+    double::listed,
     validate::{self, invalid, not_found},
 };
 use crate::{
@@ -111,6 +112,7 @@ impl State {
         self.find_data(report);
         if report.last {
             self.devices.update(device, |device| device.reported_by = Some(process));
+            self.reopen_if_complete(device);
         }
         done(device.get())
     }
@@ -132,14 +134,18 @@ impl State {
         }
     }
 
-    /// The search is over. What nobody named has no data, if everybody has named what he has.
+    /// Marks the volumes that no device has named, unless a device of their pool is away or did not name its volumes.
     fn end_search_for_data(&mut self) {
         let named = self.cluster().is_some_and(|cluster| !cluster.volumes_unnamed);
-        let found = if named { VolumeData::Missing } else { VolumeData::Presumed };
+        let away = self.devices.values().filter(|device| device.awaited && self.catalog_recovery().is_some());
+        let incomplete: BTreeSet<PoolId> = away.filter_map(|device| device.pool).collect();
         let sought: Vec<VolumeId> =
             self.volumes.values().filter(|volume| volume.data == VolumeData::Sought).map(|volume| volume.id).collect();
         for id in sought {
-            self.volumes.update(id, |volume| volume.data = found);
+            self.volumes.update(id, |volume| {
+                let is_missing = named && !incomplete.contains(&volume.pool);
+                volume.data = if is_missing { VolumeData::Missing } else { VolumeData::Presumed };
+            });
         }
     }
 
@@ -301,8 +307,12 @@ impl State {
     /// An SDS that has not reported must be named as lost.
     pub(super) fn end_recovery(&mut self, end: &proto::EndRecovery) -> Effect {
         let Some(cluster) = self.cluster().filter(|cluster| cluster.recovering).cloned() else {
-            return Err(Refusal::new(ErrorCode::Precondition, "cluster", "it is not in recovery"));
+            return self.give_up_again(&end.without);
         };
+        if self.awaits_first_catalog() {
+            let what = "no server has sent its catalog yet; start the servers, and see their logs if they are running";
+            return Err(Refusal::new(ErrorCode::Precondition, "cluster", what));
+        }
         let mut awaited = self.awaited_sds();
         let without: BTreeSet<&String> = end.without.iter().collect();
         for name in without {
@@ -319,8 +329,12 @@ impl State {
                 .filter_map(|sds| self.sds.get(*sds))
                 .map(|sds| format!("--without {}", sds.name))
                 .collect();
+            let volumes = match self.volumes_needing(&awaited).as_slice() {
+                [] => String::new(),
+                names => format!(", and these volumes have data nowhere else: {}", listed(names)),
+            };
             let what = format!(
-                "{} not reported since the restore; start what is not lost, and give up what is with {}",
+                "{} not reported since the restore{volumes}; start what is not lost, and give up what is with {}",
                 missing.join(", "),
                 without.join(" ")
             );
@@ -351,6 +365,21 @@ impl State {
         self.forget_what_is_settled();
         self.forget_known_trees();
         done(0_u64)
+    }
+
+    /// Whether the restored cluster knows no device yet, so that it cannot tell which servers to wait for.
+    pub fn awaits_first_catalog(&self) -> bool {
+        let is_empty = |it: &Cluster| it.catalogs.is_some() && it.revision_of_backup.get() == 0;
+        self.cluster().is_some_and(is_empty) && self.devices.is_empty()
+    }
+
+    /// The volumes of the pools in which a placement group has in-sync replicas only on these servers.
+    fn volumes_needing(&self, servers: &BTreeSet<SdsId>) -> Vec<String> {
+        let is_there = |member: &Member| self.devices.get(member.device).is_some_and(|it| servers.contains(&it.sds));
+        let needs = |choice: Choice| choice.good.is_empty() && choice.silent.iter().any(is_there);
+        let pools: BTreeSet<PoolId> =
+            self.pgs.keys().filter(|pg| self.choice_for(*pg).is_some_and(needs)).map(|pg| pg.pool).collect();
+        self.volumes.values().filter(|volume| pools.contains(&volume.pool)).map(|volume| volume.name.clone()).collect()
     }
 
     /// As a subject of a sentence: `sds s3 (devices 4, 5) has`.

@@ -50,7 +50,7 @@ impl State {
         let object = format!("device {}", refuse.path);
         validate::text(&object, "reason", &refuse.why)?;
         let device = self.device_refused_by(sds, &refuse.uuid, &refuse.path).ok_or_else(|| {
-            let what = format!("sds {sds} has no device like this; format it to use it there");
+            let what = format!("sds {sds} has no such device; check that the path names the right disk");
             Refusal::new(ErrorCode::NotFound, &object, what)
         })?;
         if device.alive {

@@ -144,6 +144,7 @@ impl State {
         }
         self.room_for_devices(&opened)?;
         self.has_reported(sds, registration.process, opened.iter().filter_map(OpenedDevice::known))?;
+        self.not_waiting(name, opened.iter().filter_map(OpenedDevice::known))?;
 
         // Two servers under one name: the second would take the place of the first, which lives. A restart, also one with
         // a new disk, brings a device that was there; a server that replaces another waits until that one is lost.

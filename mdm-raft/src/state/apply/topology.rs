@@ -111,7 +111,7 @@ impl State {
     pub(super) fn create_sds(&mut self, create: &proto::CreateSds) -> Effect {
         let name = validate::name("sds", &create.name)?;
         if let Some(sds) = self.sds_by_name(&name) {
-            return if create.if_not_exists {
+            return if create.if_not_exists || self.may_add_again() {
                 created(sds.id.get(), true)
             } else {
                 Err(validate::exists("sds", &name))
@@ -148,6 +148,11 @@ impl State {
         created(id.get(), false)
     }
 
+    /// The restore procedure of 0.3.0 adds newer servers and clients again. A catalog may have brought them back already.
+    fn may_add_again(&self) -> bool {
+        self.is_recovering() && self.catalog_recovery().is_some()
+    }
+
     pub(super) fn create_sds_deed(create: &proto::CreateSds) -> Deed {
         let set = match create.fault_set.as_str() {
             "" => String::new(),
@@ -159,7 +164,7 @@ impl State {
     pub(super) fn create_sdc(&mut self, create: &proto::CreateSdc) -> Effect {
         let name = validate::name("sdc", &create.name)?;
         if let Some(sdc) = self.sdc_by_name(&name) {
-            return if create.if_not_exists {
+            return if create.if_not_exists || self.may_add_again() {
                 created(sdc.id.get(), true)
             } else {
                 Err(validate::exists("sdc", &name))

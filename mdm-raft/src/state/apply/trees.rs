@@ -2,8 +2,8 @@
 //! snapshot that was deleted after the backup has no layer of its own any more, and would show a mixture; one that was
 //! taken later is there, and what was written since is in layers that the backup does not know.
 //!
-//! Mappings are the backup's. A tree that the backup had as it was last, or had deleted, is not touched by older
-//! reports.
+//! These reports have no mappings. They count only if they are newer than the backup and than every catalog, as they are
+//! when the servers run a release without catalogs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -179,7 +179,7 @@ pub(super) fn decode_known_tree(bytes: &[u8]) -> Result<KnownTree, String> {
     Ok(KnownTree { tree, volumes })
 }
 
-fn known_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume, String> {
+pub(super) fn known_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume, String> {
     let (id, layer) = (VolumeId(raw.id), LayerId(raw.layer_id));
     let head = raw.head_layer_id.map_or(layer, LayerId);
     let named = raw.name.len() <= MAX_SNAPSHOT_NAME_BYTES

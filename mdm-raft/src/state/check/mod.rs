@@ -358,9 +358,24 @@ impl State {
 
     /// What the running apply changed may only have grown.
     pub(super) fn check_step(&self) -> Result<(), String> {
+        // S19: a catalog replaces rows as a backup does. The state after it is no step from the one before.
+        if self.has_adopted_catalog() {
+            return Ok(());
+        }
         // The end of a recovery chooses anew who was in sync (S19), and in a pool without volumes there is nothing to lose.
         let chosen = self.config.changes().any(|(key, ..)| key == super::rows::cluster::ConfigKey::Cluster);
-        let holds_data = |id: PgId| !chosen && self.pools.get(id.pool).is_some_and(|pool| pool.used);
+        // So does the return of servers that were given up, for the placement groups that nobody has served since.
+        let had_base = self.group_reports.changes().filter(|(_, before, _)| before.is_some_and(|it| it.base.is_some()));
+        let is_released = self
+            .devices
+            .changes()
+            .any(|(_, was, is)| was.zip(is).is_some_and(|(a, b)| a.awaited && !b.awaited && !b.alive));
+        let had_base: BTreeSet<PgId> = had_base.map(|(id, ..)| id).collect();
+        let is_reopened = |id: PgId| {
+            is_released && (had_base.contains(&id) || self.group_reports.get(id).is_some_and(|it| it.base.is_some()))
+        };
+        let holds_data =
+            |id: PgId| !chosen && !is_reopened(id) && self.pools.get(id.pool).is_some_and(|pool| pool.used);
         for (id, before, now) in self.pgs.changes() {
             if let (Some(before), Some(now)) = (before, now) {
                 let given_up = before.config.in_sync.iter().filter(|member| !now.replicas.contains(&member.device));
@@ -507,6 +522,7 @@ impl State {
             || self.cuts.changes().next().is_some()
             || self.policies.changes().next().is_some()
             || self.known_trees.changes().next().is_some()
+            || self.catalog_parts.changes().next().is_some()
             || self.mappings.changes().next().is_some()
             || self.properties.changes().next().is_some()
             || self.tokens.changes().next().is_some()

@@ -7,7 +7,7 @@ use pflex_proto::ids::{
     SdcId, SdsId, StoreUuid, TokenId, VolumeId,
 };
 
-use super::{CutId, JobId, Lineage, Registration};
+use super::{CatalogRecovery, CutId, JobId, Lineage, Registration};
 
 /// Who the cluster is; made once by the bootstrap command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,13 +25,32 @@ pub struct Cluster {
     pub devices_of_backup: Option<DeviceId>,
     /// Since the restore a device of an older build has reported. It named no volumes, so of none can be said that it has no data.
     pub volumes_unnamed: bool,
-    /// The last command that the backup had; 0 if there was none. What devices know of later ones is newer than the
-    /// backup.
+    /// The last command that the backup had, or the newest catalog that has replaced it; 0 if there was none.
     pub revision_of_backup: Revision,
+    /// None unless it was restored by a release with catalogs.
+    pub catalogs: Option<CatalogRecovery>,
     /// What the log can say of its past.
     pub lineage: Lineage,
     /// Callers of the client API must be known: logged in, or the owner of the member's host.
     pub closed: bool,
+}
+
+impl Cluster {
+    /// A cluster that was never restored.
+    pub fn new(id: ClusterId, newest_key: KeyId, closed: bool) -> Self {
+        Self {
+            id,
+            generation: ClusterGeneration(1),
+            newest_key,
+            recovering: false,
+            devices_of_backup: None,
+            volumes_unnamed: false,
+            revision_of_backup: Revision(0),
+            catalogs: None,
+            lineage: Lineage::default(),
+            closed,
+        }
+    }
 }
 
 /// Every id an MDM ever had. It belongs to one store for ever: a directory that was lost and made anew would forget its

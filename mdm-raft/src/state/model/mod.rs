@@ -2,6 +2,7 @@
 
 mod authority;
 mod bad_token;
+mod catalog;
 mod cluster;
 mod cut;
 mod event;
@@ -24,6 +25,7 @@ mod volume;
 
 pub use authority::{Authority, AuthorityKey, Generation, JoinToken, JoinTokenId, JoinUse};
 pub use bad_token::{BadSource, BadTokens, Flaws};
+pub use catalog::{CatalogPart, CatalogRecovery};
 pub use cluster::{
     Cluster, Component, Counters, EvictionHold, Kind, MdmStores, Node, NodeMetadata, Position, Secret, SecretRow,
 };

@@ -18,8 +18,8 @@ use super::{
 };
 use crate::state::{
     model::{
-        Cluster, Component, Counters, CutId, EvictionHold, HistoryRow, JobId, Kind, Leadership, Lineage, Link,
-        MdmStores, Node, Position, Secret, SecretRow, Setting, Settings, TokenChain,
+        CatalogRecovery, Cluster, Component, Counters, CutId, EvictionHold, HistoryRow, JobId, Kind, Leadership,
+        Lineage, Link, MdmStores, Node, Position, Secret, SecretRow, Setting, Settings, TokenChain,
     },
     table::Table,
 };
@@ -119,6 +119,10 @@ impl Row for ConfigRow {
                 volumes_unnamed: cluster.volumes_unnamed,
                 revision_of_backup: cluster.revision_of_backup.get(),
                 closed: cluster.closed,
+                catalogs: cluster.catalogs.map(|it| proto::CatalogRecovery {
+                    last_server: it.last_server.get(),
+                    without_backup: it.without_backup,
+                }),
             }),
             Self::Counters(c) => seal(&proto::Counters {
                 domain: c.domain.get(),
@@ -170,10 +174,14 @@ impl Row for ConfigRow {
                     generation: ClusterGeneration(row.generation),
                     newest_key: KeyId(row.newest_key),
                     recovering: row.recovering,
-                    devices_of_backup: optional(row.devices_of_backup),
+                    devices_of_backup: optional(row.devices_of_backup).or(row.catalogs.map(|_| DeviceId(0))),
                     volumes_unnamed: row.volumes_unnamed,
                     revision_of_backup: Revision(row.revision_of_backup),
                     closed: row.closed,
+                    catalogs: row.catalogs.map(|it| CatalogRecovery {
+                        last_server: SdsId(it.last_server),
+                        without_backup: it.without_backup,
+                    }),
                     lineage: Lineage {
                         leaderships: row.leaderships.iter().map(leadership).collect(),
                         unaccounted: row

@@ -3,7 +3,7 @@
 //! snapshots of volumes.
 
 use pflex_proto::{
-    ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, Revision, VolumeId, VtreeId},
+    ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, ProcessId, Revision, VolumeId, VtreeId},
     pb,
     tree::Tree,
 };
@@ -17,7 +17,9 @@ use super::{
 };
 
 use crate::state::{
-    model::{Cut, CutId, CutRequest, CutVolume, KnownTree, Minute, Policy, PolicyId, Purpose, Tick, VolumeTree},
+    model::{
+        CatalogPart, Cut, CutId, CutRequest, CutVolume, KnownTree, Minute, Policy, PolicyId, Purpose, Tick, VolumeTree,
+    },
     table::Table,
 };
 
@@ -26,6 +28,7 @@ const TREE: u8 = 1;
 const CUT: u8 = 2;
 const POLICY: u8 = 3;
 const KNOWN: u8 = 4;
+const CATALOG: u8 = 5;
 
 /// What a row of the table is.
 pub enum LayersRow {
@@ -37,6 +40,8 @@ pub enum LayersRow {
     Policy,
     /// A [`KnownTree`].
     Known,
+    /// A [`CatalogPart`].
+    Catalog,
 }
 
 impl LayersRow {
@@ -50,6 +55,7 @@ impl LayersRow {
             Some(&CUT) => Ok(Self::Cut),
             Some(&POLICY) => Ok(Self::Policy),
             Some(&KNOWN) => Ok(Self::Known),
+            Some(&CATALOG) => Ok(Self::Catalog),
             Some(_) | None => Err(RowError::Key { key: key.to_vec() }),
         }
     }
@@ -121,6 +127,39 @@ impl Row for KnownTree {
         let tree = tree_of(VtreeId(id_after(KNOWN, key)?), &pb::Tree::decode(row.tree.as_slice())?)?;
         let volumes = row.volumes.into_iter().map(|(id, volume)| volume_of(VolumeId(id), volume));
         Ok(Self { tree, volumes: volumes.collect::<Result<_, _>>()? })
+    }
+}
+
+impl Row for CatalogPart {
+    const TABLE: Table = Table::Snapshots;
+    type Key = u32;
+
+    fn key(&self) -> u32 {
+        self.index
+    }
+
+    fn encode_key(key: u32) -> Vec<u8> {
+        KeyWriter::default().u8(CATALOG).u64(key.into()).done()
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        seal(&proto::CatalogPart {
+            process: self.process.as_bytes().to_vec(),
+            revision: self.revision.get(),
+            at_log_ms: self.at.get(),
+            bytes: self.bytes.clone(),
+        })
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+        let row: proto::CatalogPart = open(value)?;
+        Ok(Self {
+            index: id_after(CATALOG, key)?.try_into().map_err(|why| bad("index", why))?,
+            process: ProcessId::from_slice(&row.process).map_err(|why| bad("process", why))?,
+            revision: Revision(row.revision),
+            at: LogTime(row.at_log_ms),
+            bytes: row.bytes,
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use prost::Message as _;
 
 use super::{
     cuts::{begin, take},
-    recovery::{self, report, restored},
+    recovery::{self, report, restored, restored_without_catalogs},
     relocation::{begin_move, finish},
     snapshots::{clone, refused, thaw},
     topology::rename,
@@ -211,7 +211,7 @@ fn a_pool_that_was_given_up_gets_its_layers_with_the_first_valid_copy() {
     before.ok(lost(2, 2));
     take(&mut before, &[("v", "c"), ("plain", "first")]);
     for stale_one_is_in_time in [true, false] {
-        let mut world = restored(&backup);
+        let mut world = restored_without_catalogs(&backup);
         if stale_one_is_in_time {
             comes_back(&mut world, 2, &before.state, &stale);
             world.ok(recovery::end(&["s1"]));
@@ -237,7 +237,7 @@ fn a_report_never_replaces_a_tree_that_is_in_use_and_says_what_is_missing() {
     let (before, backup) = story();
     let older = State::load(backup.iter().cloned()).unwrap();
     for (first, is_missing) in [(&before.state, false), (&older, true)] {
-        let mut world = restored(&backup);
+        let mut world = restored_without_catalogs(&backup);
         world.ok(recovery::end(&["s1", "s2"]));
         comes_back(&mut world, 1, &before.state, first);
         // Nobody serves now, but somebody has.

@@ -6,8 +6,9 @@ use super::world::{GIB, POOL, World, create_volume, lost, member, member_message
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
-        PgState, State, StoredRow,
-        model::{Pg, VolumeData},
+        PgState, RestoredState, State, StoredRow,
+        model::{Cluster, Pg, VolumeData},
+        rows::cluster::ConfigRow,
     },
 };
 
@@ -30,9 +31,20 @@ fn two_left_after_the_backup() -> Story {
 }
 
 pub(super) fn restored(backup: &[StoredRow]) -> World {
-    let restored =
-        State::restored(backup.iter().filter(|row| crate::backup::is_kept(row.0)).cloned(), 1_800_000_000, [1; 32])
-            .unwrap();
+    let rows = backup.iter().filter(|row| crate::backup::is_kept(row.0)).cloned();
+    begun(&State::restored(rows, 1_800_000_000, [1; 32]).unwrap())
+}
+
+/// A cluster that 0.3.0 restored before the upgrade. Its late servers do not wait for one another.
+pub(super) fn restored_without_catalogs(backup: &[StoredRow]) -> World {
+    let rows = backup.iter().filter(|row| crate::backup::is_kept(row.0)).cloned();
+    let mut restored = State::restored(rows, 1_800_000_000, [1; 32]).unwrap();
+    let cluster = Cluster { catalogs: None, ..restored.state.cluster().unwrap().clone() };
+    restored.state.config.put(ConfigRow::Cluster(cluster));
+    begun(&restored)
+}
+
+pub(super) fn begun(restored: &RestoredState) -> World {
     let store = restored.state.dump().into_iter().map(|(t, key, value)| ((t, key.into_vec()), value.into_vec()));
     let revision = restored.revision.get();
     World {
@@ -144,17 +156,22 @@ fn a_lost_copy_that_returns_and_had_left_does_not_count() {
     // Nobody who reports knows that 2 left; 1, which knows, is given up, and so is 2. Then 2 returns, and knows.
     let Story { before, backup, pg } = two_left_after_the_backup();
     let stale = State::load(backup.iter().cloned()).unwrap();
-    let mut world = restored(&backup);
-    comes_back(&mut world, &stale, 3);
-    world.ok(end(&["s1", "s2"]));
-    assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable);
-    comes_back(&mut world, &before.state, 2);
-    assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "2 knows that it had left");
-    world.ok(register_sds(2, 99, 3));
-    assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a restart makes it no better");
-    comes_back(&mut world, &before.state, 1);
-    assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
-    assert_eq!(world.pg(pg).config.in_sync, [member(1, 2)]);
+    for mut world in [restored(&backup), restored_without_catalogs(&backup)] {
+        comes_back(&mut world, &stale, 3);
+        world.ok(end(&["s1", "s2"]));
+        assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable);
+        world.ok(report(&world, &before.state, 2, 22, 2));
+        if world.state.catalog_recovery().is_some() {
+            world.ok(end(&["s1"]));
+        }
+        world.ok(register_sds(2, 22, 2));
+        assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "2 knows that it had left");
+        world.ok(register_sds(2, 99, 3));
+        assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a restart makes it no better");
+        comes_back(&mut world, &before.state, 1);
+        assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
+        assert_eq!(world.pg(pg).config.in_sync, [member(1, 2)]);
+    }
 }
 
 #[test]

@@ -139,6 +139,8 @@ impl State {
             | Body::NoteRefusals(_)
             | Body::RetryCut(_)
             | Body::NoteLayerSupport(_)
+            // Writes its own event.
+            | Body::ReportCatalog(_)
             // Always refused.
             | Body::CreateSnapshot(_)
             | Body::SetSnapshotState(_)

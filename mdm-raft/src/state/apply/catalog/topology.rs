@@ -1,0 +1,297 @@
+//! Adopts the domains, pools, servers, devices, placement groups and clients of a catalog.
+//!
+//! They arrive as those of a backup do: servers and devices are awaited, and a placement group's configuration is only the base
+//! that the reports of its devices are compared with.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_common::map::{DeviceInfo, PoolInfo};
+use pflex_proto::{
+    ids::{
+        ClusterGeneration, DeviceId, DomainId, Epoch, FaultSetId, Member, PgId, PgIndex, PoolId, SdcId, SdsId,
+        VolatilityId,
+    },
+    pg::PgConfig,
+};
+
+use super::{Adoption, claim_name};
+use crate::state::{
+    State,
+    apply::{Context, recovery::devices_first, validate},
+    limits::{MAX_COPIES, MAX_PGS_PER_POOL},
+    model::{
+        Component, Device, Domain, FaultSet, GroupReports, Kind, KnownConfig, Losses, Pg, Pool, Sdc, Sds, ServingSet,
+        WritePolicy,
+    },
+};
+
+impl State {
+    pub(super) fn adopt_topology(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<(), String> {
+        self.adopt_pools(adoption)?;
+        let owners = self.adopt_devices(context, adoption)?;
+        self.adopt_servers(adoption, &owners)?;
+        self.adopt_domains(adoption)?;
+        self.adopt_groups(context, adoption)?;
+        if adoption.recovering {
+            self.adopt_clients(adoption)?;
+        }
+        Ok(())
+    }
+
+    fn adopt_pools(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
+        let pools = adoption.catalog.pools.iter().filter(|pool| adoption.pools.contains(&PoolId(pool.id)));
+        let pools = pools.map(|pool| PoolInfo::try_from(pool.clone()).map(|pool| (pool.id, pool)));
+        let pools: BTreeMap<_, _> = pools.collect::<Result<_, _>>().map_err(|why| why.to_string())?;
+        for id in adoption.pools.iter().filter(|id| !pools.contains_key(id) && adoption.predates(id.get())) {
+            for pg in self.pgs_of(*id).map(|pg| pg.id).collect::<Vec<_>>() {
+                self.pgs.remove(pg);
+                self.group_reports.remove(pg);
+            }
+            self.pools.remove(*id);
+        }
+        let mut taken =
+            self.pools.values().filter(|it| !pools.contains_key(&it.id)).map(|it| it.name.clone()).collect();
+        for (id, pool) in pools {
+            if !(1..=MAX_COPIES).contains(&pool.copies) || pool.pg_count > MAX_PGS_PER_POOL {
+                return Err(format!("pool {id} has {} copies and {} placement groups", pool.copies, pool.pg_count));
+            }
+            let before = self.pools.get(id);
+            let row = Pool {
+                id,
+                domain: pool.domain,
+                name: claim_name(&mut taken, checked(&pool.name)?, id.get()),
+                copies: pool.copies,
+                // A device may have reported a later split.
+                pg_count: before.map_or(0, |it| it.pg_count).max(pool.pg_count),
+                first_pg_count: pool.first_pg_count,
+                write_policy: if pool.writeback { WritePolicy::Writeback } else { WritePolicy::Sync },
+                used: before.is_some_and(|it| it.used),
+                left_alone: before.is_some_and(|it| it.left_alone),
+                filling: None,
+                no_place: None,
+                frozen: BTreeMap::new(),
+                rebuild: pool.rebuild,
+                scrub: before.and_then(|it| it.scrub),
+            };
+            self.pools.put(row);
+        }
+        Ok(())
+    }
+
+    /// Returns the servers of the adopted devices.
+    fn adopt_devices(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<BTreeSet<SdsId>, String> {
+        let in_service = self.pgs.values().filter(|pg| !adoption.pools.contains(&pg.id.pool));
+        let in_service: BTreeSet<DeviceId> = in_service.flat_map(|pg| &pg.replicas).copied().collect();
+        let is_open = |pool: Option<PoolId>| adoption.recovering || pool.is_some_and(|it| adoption.pools.contains(&it));
+        let mut absent: BTreeSet<DeviceId> = self.devices.keys().collect();
+        let mut owners = BTreeSet::new();
+        for device in &adoption.catalog.devices {
+            let device = DeviceInfo::try_from(device.clone()).map_err(|why| why.to_string())?;
+            absent.remove(&device.id);
+            let before = self.devices.get(device.id);
+            if in_service.contains(&device.id) || !(is_open(device.pool) || before.is_some_and(|it| is_open(it.pool))) {
+                continue;
+            }
+            let mut row = before.cloned().unwrap_or_else(|| awaited_device(context, &device));
+            if row.uuid != device.uuid {
+                return Err(format!("its device {} is another one than the cluster's", device.id));
+            }
+            if row.pool != device.pool {
+                (row.pool, row.draining, row.lent, row.owed) = (device.pool, None, false, false);
+            }
+            if row.awaited && row.incarnation < device.incarnation {
+                // The device may have been reset since the backup, which restarts its journal.
+                (row.incarnation, row.journal_groups, row.refused) = (device.incarnation, 0, None);
+            }
+            owners.insert(row.sds);
+            self.devices.put(row);
+        }
+        for id in absent {
+            if self.devices.get(id).is_some_and(|it| it.awaited && is_open(it.pool)) && !in_service.contains(&id) {
+                self.devices.remove(id);
+            }
+        }
+        let homeless = self.devices.values().filter(|it| it.pool.is_some_and(|pool| !self.pools.contains(pool)));
+        for id in homeless.map(|device| device.id).collect::<Vec<_>>() {
+            self.devices.update(id, |device| device.pool = None);
+        }
+        Ok(owners)
+    }
+
+    fn adopt_servers(&mut self, adoption: &Adoption<'_>, owners: &BTreeSet<SdsId>) -> Result<(), String> {
+        let mut servers: BTreeMap<_, _> = adoption.catalog.sds.iter().map(|sds| (SdsId(sds.id), sds)).collect();
+        let names: BTreeSet<&String> = servers.values().map(|sds| &sds.name).collect();
+        let with_devices: BTreeSet<SdsId> = self.devices.values().map(|device| device.sds).collect();
+        // Removed after the backup, or added again by hand before the catalog came.
+        let is_obsolete = |sds: &&Sds| {
+            !servers.contains_key(&sds.id)
+                && !with_devices.contains(&sds.id)
+                && (sds.awaited || (sds.registration.is_none() && names.contains(&sds.name)))
+        };
+        for id in self.sds.values().filter(is_obsolete).map(|sds| sds.id).collect::<Vec<_>>() {
+            self.sds.remove(id);
+            self.forget_component(Component { kind: Kind::Sds, id: id.get() });
+        }
+        servers.retain(|id, _| adoption.recovering || (owners.contains(id) && !self.sds.contains(*id)));
+        let others = self.sds.values().filter(|sds| !servers.contains_key(&sds.id));
+        let mut taken = others.flat_map(|sds| sds.former_name.iter().chain([&sds.name])).cloned().collect();
+        let mut rows = Vec::new();
+        for (id, sds) in servers {
+            let name = claim_name(&mut taken, checked(&sds.name)?, id.get());
+            let (domain, fault_set) =
+                (DomainId(sds.domain_id), Some(FaultSetId(sds.fault_set_id)).filter(|it| it.0 != 0));
+            rows.push(match self.sds.get(id).cloned() {
+                Some(row) => Sds { name, domain, fault_set, former_name: row.former_name.or(Some(row.name)), ..row },
+                None => Sds {
+                    id,
+                    name,
+                    domain,
+                    fault_set,
+                    registration: None,
+                    alive: false,
+                    former_name: None,
+                    awaited: true,
+                    proven_dead: false,
+                    maintenance: None,
+                    protected: None,
+                },
+            });
+        }
+        for row in rows {
+            // Its configuration may still have the name that the backup knows.
+            self.sds.put(Sds { former_name: row.former_name.filter(|name| taken.insert(name.clone())), ..row });
+        }
+        Ok(())
+    }
+
+    /// Also creates the fault sets of the adopted servers. The map does not have their names.
+    fn adopt_domains(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
+        let mut domains: BTreeMap<_, _> =
+            adoption.catalog.domains.iter().map(|it| (DomainId(it.id), &it.name)).collect();
+        let used: BTreeSet<DomainId> =
+            self.pools.values().map(|pool| pool.domain).chain(self.sds.values().map(|sds| sds.domain)).collect();
+        let is_obsolete = |id: &DomainId| {
+            adoption.recovering && adoption.predates(id.get()) && !domains.contains_key(id) && !used.contains(id)
+        };
+        for id in self.domains.keys().filter(is_obsolete).collect::<Vec<_>>() {
+            for set in self.fault_sets.values().filter(|set| set.domain == id).map(|set| set.id).collect::<Vec<_>>() {
+                self.fault_sets.remove(set);
+            }
+            self.domains.remove(id);
+        }
+        domains.retain(|id, _| adoption.recovering || (used.contains(id) && !self.domains.contains(*id)));
+        let mut taken =
+            self.domains.values().filter(|it| !domains.contains_key(&it.id)).map(|it| it.name.clone()).collect();
+        for (id, name) in domains {
+            self.domains.put(Domain { id, name: claim_name(&mut taken, checked(name)?, id.get()) });
+        }
+        let mut taken = self.fault_sets.values().map(|set| set.name.clone()).collect();
+        let sets: BTreeMap<_, _> = self.sds.values().filter_map(|sds| Some((sds.fault_set?, sds.domain))).collect();
+        for (id, domain) in sets {
+            if !self.fault_sets.contains(id) {
+                let name = claim_name(&mut taken, &format!("restored-{id}"), id.get());
+                self.fault_sets.put(FaultSet { id, domain, name });
+            }
+        }
+        Ok(())
+    }
+
+    fn adopt_groups(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<(), String> {
+        let configs = adoption.catalog.pgs.iter().map(|pg| PgConfig::try_from(pg).map(|config| (config.pg, config)));
+        let configs: BTreeMap<_, _> = configs.collect::<Result<_, _>>().map_err(|why| why.to_string())?;
+        let generation = ClusterGeneration(adoption.catalog.cluster_generation);
+        for pool in adoption.catalog.pools.iter().filter(|pool| adoption.pools.contains(&PoolId(pool.id))) {
+            let id = |index| PgId { pool: PoolId(pool.id), index: PgIndex(index) };
+            let placed = self.pgs_of(PoolId(pool.id)).count() as u32;
+            for index in 0..self.pools.get(PoolId(pool.id)).map_or(0, |pool| pool.pg_count) {
+                let Some(config) = configs.get(&id(index % pool.pg_count)) else { continue };
+                // After a split, the reports of a placement group hold for both halves.
+                let reported = self.group_reports.get(id(index.checked_rem(placed).unwrap_or(index)));
+                let by = reported.map(|row| row.by.clone()).unwrap_or_default();
+                let PgConfig { epoch, primary, in_sync, replicas, volatility, .. } = config.clone();
+                let base = KnownConfig { generation, epoch, primary, in_sync, replicas, volatility, served: false };
+                self.pgs.put(self.closed_group(context, id(index), &base, pool.copies as usize));
+                self.group_reports.put(GroupReports { pg: id(index), base: Some(base), by });
+            }
+        }
+        Ok(())
+    }
+
+    /// A placement group without a primary, ahead of every epoch of the lost cluster. A replica that was moving is not.
+    fn closed_group(&self, context: Context, id: PgId, known: &KnownConfig, copies: usize) -> Pg {
+        let mut replicas = self.apart(id.pool, devices_first(&known.in_sync, &known.replicas));
+        replicas.truncate(copies);
+        let member = |member: &Member| {
+            let present = self.present_life(member.device).filter(|_| replicas.contains(&member.device))?;
+            Some(Member { incarnation: member.incarnation.min(present.incarnation), ..present })
+        };
+        let before = self.pgs.get(id).map(|pg| (pg.config.epoch.next(), pg.config.volatility)).unwrap_or_default();
+        let config = ServingSet {
+            epoch: Epoch(known.epoch.get().saturating_add(Self::RESTORE_SKIP)).max(before.0),
+            primary: None,
+            in_sync: known.in_sync.iter().filter_map(member).collect(),
+            volatility: VolatilityId(known.volatility.get().saturating_add(Self::RESTORE_SKIP)).max(before.1),
+        };
+        let (holders, forgot) = (Vec::new(), BTreeSet::new());
+        Pg { id, replicas, config, since: context.revision, forced: false, leaving: None, holders, forgot }
+    }
+
+    fn adopt_clients(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
+        let clients: BTreeMap<_, _> = adoption.catalog.sdcs.iter().map(|sdc| (SdcId(sdc.id), sdc)).collect();
+        let names: BTreeSet<&String> = clients.values().map(|sdc| &sdc.name).collect();
+        // Removed after the backup, or added again by hand before the catalog came.
+        let is_obsolete = |sdc: &&Sdc| {
+            !clients.contains_key(&sdc.id)
+                && (adoption.predates(sdc.id.get()) || (sdc.registration.is_none() && names.contains(&sdc.name)))
+        };
+        for id in self.sdcs.values().filter(is_obsolete).map(|sdc| sdc.id).collect::<Vec<_>>() {
+            self.sdcs.remove(id);
+            self.forget_component(Component { kind: Kind::Sdc, id: id.get() });
+        }
+        let others = self.sdcs.values().filter(|sdc| !clients.contains_key(&sdc.id));
+        let mut taken = others.flat_map(|sdc| sdc.former_name.iter().chain([&sdc.name])).cloned().collect();
+        let mut rows = Vec::new();
+        for (id, sdc) in clients {
+            let name = claim_name(&mut taken, checked(&sdc.name)?, id.get());
+            let (registration, former_name) = match self.sdcs.get(id).cloned() {
+                Some(row) => (row.registration, row.former_name.or(Some(row.name))),
+                None => (None, None),
+            };
+            rows.push(Sdc { id, name, registration, approved: sdc.approved, former_name });
+        }
+        for row in rows {
+            self.sdcs.put(Sdc { former_name: row.former_name.filter(|name| taken.insert(name.clone())), ..row });
+        }
+        Ok(())
+    }
+}
+
+fn checked(name: &str) -> Result<&str, String> {
+    validate::name("object", name).map(|_| name).map_err(|refusal| refusal.what)
+}
+
+fn awaited_device(context: Context, device: &DeviceInfo) -> Device {
+    Device {
+        id: device.id,
+        uuid: device.uuid,
+        sds: device.sds,
+        pool: device.pool,
+        incarnation: device.incarnation,
+        capacity: device.capacity,
+        // Its registration brings the path.
+        path: String::new(),
+        alive: false,
+        losses: Losses::default(),
+        awaited: true,
+        reported_by: None,
+        lost_at: Some(context.log_time),
+        slow: None,
+        faults: None,
+        draining: None,
+        lent: false,
+        owed: false,
+        journal_groups: 0,
+        no_room: None,
+        refused: None,
+    }
+}

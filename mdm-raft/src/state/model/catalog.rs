@@ -1,0 +1,27 @@
+//! What a restored cluster keeps in order to adopt the catalogs of its servers (S19).
+
+use pflex_proto::ids::{LogTime, ProcessId, Revision, SdsId};
+
+/// Marks a cluster that was restored by a release with catalogs. Other restored clusters apply commands as 0.3.0 does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CatalogRecovery {
+    /// The last server id that the backup gave out. An unknown server up to this id was removed.
+    pub last_server: SdsId,
+    /// There was no backup: the cluster is rebuilt from the servers alone.
+    pub without_backup: bool,
+}
+
+/// A part of the one catalog that is being uploaded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CatalogPart {
+    /// From 0.
+    pub index: u32,
+    /// The uploading process.
+    pub process: ProcessId,
+    /// The revision of the catalog.
+    pub revision: Revision,
+    /// When the part arrived.
+    pub at: LogTime,
+    /// A piece of an encoded `pflex.v1.ClusterMap`.
+    pub bytes: Vec<u8>,
+}

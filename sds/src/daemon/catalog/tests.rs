@@ -1,0 +1,130 @@
+use pflex_proto::{
+    ids::{PoolId, VtreeId},
+    tree::Tree,
+};
+
+use super::*;
+
+fn volume(id: u64, size_bytes: u64) -> pb::Volume {
+    let mapping = pb::Mapping { sdc_id: 1, access: pb::Access::ReadWrite.into(), iops_limit: 5, bandwidth_limit: 0 };
+    pb::Volume {
+        id,
+        name: format!("v{id}"),
+        pool_id: 1,
+        size_bytes,
+        vtree_id: id,
+        token_mode: pb::TokenMode::PerIo.into(),
+        mappings: vec![mapping],
+        created_at_ms: 77,
+        wrapped_key: vec![9; 92],
+        ..Default::default()
+    }
+}
+
+fn device(alive: bool) -> pb::Device {
+    pb::Device { id: 1, sds_id: 1, uuid: vec![1; 16], pool_id: 1, alive, ..Default::default() }
+}
+
+fn first_map() -> Arc<ClusterMap> {
+    let full = pb::ClusterMap {
+        cluster_id: vec![1; 16],
+        cluster_generation: 1,
+        revision: 10,
+        domains: vec![pb::Domain { id: 1, name: "rack".into() }],
+        pools: vec![pb::Pool { id: 1, name: "fast".into(), copies: 1, pg_count: 1, ..Default::default() }],
+        sds: vec![pb::Sds { id: 1, name: "s".into(), ..Default::default() }],
+        devices: vec![device(true)],
+        sdcs: vec![pb::Sdc { id: 1, name: "c".into(), approved: true, addresses: None }],
+        volumes: vec![volume(1, 4096), volume(2, 4096)],
+        last_volume_id: Some(2),
+        ..Default::default()
+    };
+    Arc::new(ClusterMap::from_full(full).unwrap())
+}
+
+fn after(map: &ClusterMap, update: pb::MapUpdate) -> Arc<ClusterMap> {
+    let mut next = map.clone();
+    next.apply(pb::MapUpdate { revision: map.revision.0 + 1, ..update }).unwrap();
+    Arc::new(next)
+}
+
+fn with_volumes(map: &ClusterMap, volumes: Vec<pb::Volume>) -> Arc<ClusterMap> {
+    after(map, pb::MapUpdate { volumes, ..Default::default() })
+}
+
+fn recorder(dir: &Path) -> Recorder {
+    Recorder::new(dir, SdsId(1), (ClusterGeneration(1), Revision(10)))
+}
+
+fn stored(dir: &Path) -> pb::ClusterMap {
+    read(&path(dir)).unwrap().unwrap().to_full()
+}
+
+#[tokio::test]
+async fn each_change_is_in_the_file_before_a_device_sees_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (sender, maps) = watch::channel(None);
+    let mut recorded = recorder(dir.path()).spawn(maps);
+    let snapshot = pb::Volume { vtree_id: 1, frozen: true, snapshot_of: 1, ..volume(3, 8192) };
+    let changes = pb::MapUpdate {
+        volumes: vec![volume(1, 8192), snapshot.clone()],
+        trees: vec![Tree::new().to_message(VtreeId(1), PoolId(1), Revision(11))],
+        removed: vec![pb::Removed { kind: pb::ObjectKind::Volume.into(), id: 2 }],
+        ..Default::default()
+    };
+    for map in [first_map(), after(&first_map(), changes)] {
+        sender.send_replace(Some(Arc::clone(&map)));
+        recorded.changed().await.unwrap();
+        assert_eq!(stored(dir.path()), map.to_full());
+    }
+    let catalog = stored(dir.path());
+    assert_eq!((catalog.volumes, catalog.last_volume_id), (vec![volume(1, 8192), snapshot], Some(3)));
+    assert!(catalog.domains[0].name == "rack" && catalog.sdcs[0].approved && catalog.trees.len() == 1);
+}
+
+#[test]
+fn a_write_that_is_cut_short_leaves_the_map_before_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut recorder, file) = (recorder(dir.path()), path(dir.path()));
+    recorder.record(first_map()).unwrap();
+    let first = std::fs::read(&file).unwrap().len();
+    recorder.record(with_volumes(&first_map(), vec![volume(3, 4096)])).unwrap();
+    let whole = std::fs::read(&file).unwrap();
+    assert!(whole.len() > first, "the update is appended");
+    for length in first..whole.len() {
+        for tail in [&[][..], &[0; 4096]] {
+            std::fs::write(&file, [&whole[..length], tail].concat()).unwrap();
+            assert_eq!(stored(dir.path()), first_map().to_full(), "after {length} bytes");
+        }
+    }
+    std::fs::write(&file, &whole[..first - 1]).unwrap();
+    assert!(read(&file).is_err());
+}
+
+#[test]
+fn the_file_does_not_grow_without_bound() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut recorder, mut map) = (recorder(dir.path()), first_map());
+    for round in 1..=30 {
+        map = with_volumes(&map, (1..=1000).map(|id| volume(id, round * 4096)).collect());
+        recorder.record(Arc::clone(&map)).unwrap();
+    }
+    assert!(std::fs::read(path(dir.path())).unwrap().len() < 2 * MIN_UPDATE_BYTES);
+    assert_eq!(stored(dir.path()), map.to_full());
+}
+
+#[test]
+fn failovers_recoveries_and_older_maps_are_not_recorded() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut recorder = recorder(dir.path());
+    let map = first_map();
+    let devices = |device| pb::MapUpdate { devices: vec![device], ..Default::default() };
+    assert!(!recorder.is_due(&ClusterMap { recovering: true, ..(*map).clone() }));
+    assert!(!recorder.is_due(&ClusterMap { revision: Revision(9), ..(*map).clone() }));
+    assert!(!recorder.is_due(&ClusterMap { generation: ClusterGeneration(2), ..(*map).clone() }));
+    assert!(!recorder.is_due(&after(&map, devices(device(false)))));
+    assert!(recorder.is_due(&map));
+    recorder.record(Arc::clone(&map)).unwrap();
+    assert!(!recorder.is_due(&after(&map, devices(pb::Device { incarnation: 2, ..device(true) }))));
+    assert!(recorder.is_due(&after(&map, devices(pb::Device { pool_id: 2, ..device(true) }))));
+}

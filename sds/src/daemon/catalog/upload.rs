@@ -1,0 +1,83 @@
+//! Sends the catalog to a restored cluster that knows less (S19).
+
+use std::time::Duration;
+
+use pflex_common::mdm::{MdmClient, MdmError, Patience};
+use pflex_proto::{
+    ids::{ClusterGeneration, ProcessId},
+    pb::{CatalogPart, ReportCatalogReply, ReportCatalogRequest, recovery_client::RecoveryClient},
+    status::Reason,
+};
+use prost::Message as _;
+
+use crate::daemon::SdsConfig;
+
+/// Each part is one entry of the Raft log.
+const PART_BYTES: usize = 512 << 10;
+const CALL_TIMEOUT: Patience = Patience::within(Duration::from_secs(10));
+/// Between attempts while another server uploads.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// Returns when the cluster has this catalog or a newer one, with the cluster's generation. None: the cluster was not restored
+/// since `followed`, or does not take catalogs from this server.
+///
+/// # Errors
+/// When no MDM leader answers.
+pub(in crate::daemon) async fn offer(
+    config: &SdsConfig,
+    client: &MdmClient,
+    process: ProcessId,
+    followed: ClusterGeneration,
+) -> Result<Option<ClusterGeneration>, MdmError> {
+    let query = ReportCatalogRequest { sds: config.name.clone(), process_id: process.as_bytes().to_vec(), part: None };
+    let mut cluster = match send(client, &query).await {
+        Ok(cluster) if cluster.cluster_generation > followed.0 => cluster,
+        Ok(_) | Err(MdmError::Refused(_)) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let generation = ClusterGeneration(cluster.cluster_generation);
+    let Some((revision, bytes)) = load(config).await else { return Ok(Some(generation)) };
+    while revision > cluster.known_revision {
+        let sent = async {
+            let count = bytes.len().div_ceil(PART_BYTES);
+            for (index, bytes) in (0..).zip(bytes.chunks(PART_BYTES)) {
+                let last = index as usize + 1 == count;
+                let part = CatalogPart { cluster_generation: generation.0, revision, index, last, bytes: bytes.into() };
+                send(client, &ReportCatalogRequest { part: Some(part), ..query.clone() }).await?;
+            }
+            Ok::<_, MdmError>(())
+        };
+        match sent.await {
+            Ok(()) => {
+                tracing::info!(revision, "sent the catalog to the restored cluster");
+                break;
+            }
+            Err(error) if error.reason() == Some(Reason::InUse) => tokio::time::sleep(RETRY_AFTER).await,
+            Err(error) => return Err(error),
+        }
+        cluster = send(client, &query).await?;
+    }
+    Ok(Some(generation))
+}
+
+/// The revision of the catalog, and its map as one message.
+async fn load(config: &SdsConfig) -> Option<(u64, Vec<u8>)> {
+    let path = super::path(&config.data_dir);
+    let reading = tokio::task::spawn_blocking(move || match super::read(&path) {
+        Ok(map) => map.map(|map| (map.revision.0, map.to_full().encode_to_vec())),
+        Err(error) => {
+            tracing::error!(path = %path.display(), %error, "cannot read the catalog; those of other servers are used");
+            None
+        }
+    });
+    reading.await.ok().flatten()
+}
+
+/// Needs no session, which a server that the backup lacks could not open. A repeated part changes nothing.
+async fn send(client: &MdmClient, request: &ReportCatalogRequest) -> Result<ReportCatalogReply, MdmError> {
+    let call = |connection| {
+        let request = request.clone();
+        async move { RecoveryClient::new(connection).report_catalog(request).await }
+    };
+    client.read(CALL_TIMEOUT, call).await
+}
