@@ -28,7 +28,7 @@ impl State {
         let sdc = sdc.ok_or_else(|| Refusal::new(ErrorCode::NotFound, &object, "there is no SDC of this id"))?;
         let process = validate::process(&object, &issue.process_id)?;
         // S9: two processes with one id would hold each other's rights.
-        if sdc.registration.as_ref().is_some_and(Registration::is_void) {
+        if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
             let what = "the cluster was restored from a backup; it registers first";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }

@@ -169,7 +169,7 @@ pub struct Addresses {
 }
 
 /// The last start of a component's process.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Registration {
     /// Which process.
     pub process: ProcessId,

@@ -13,7 +13,8 @@ use super::{
     snapshots::clone,
     topology::rename,
     world::{
-        GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, double, lost, map, register_sds, unmap,
+        GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, double, lost, map, register_sds,
+        returned, unmap,
     },
 };
 use crate::{
@@ -335,6 +336,17 @@ fn one_backup_can_be_restored_twice() {
 fn a_recovery_that_knows_no_device_does_not_end_before_a_catalog_has_come() {
     for mut world in [without_backup(&World::new()), restored(&World::new().state.dump())] {
         assert!(world.say(end(&[])).error().unwrap().what.contains("no server has sent its catalog"));
+    }
+}
+
+#[test]
+fn processes_that_still_run_are_told_to_register_and_not_that_they_were_replaced() {
+    let (before, _) = backed_up();
+    let mut world = without_backup(&before);
+    upload(&mut world, 1, &catalog(&before.state));
+    let tokens = proto::IssueTokens { sdc_id: 1, process_id: vec![5; 16], ..Default::default() };
+    for request in [returned(2, 2, 1), Body::IssueTokens(tokens)] {
+        assert_eq!(world.refused(request), ErrorCode::Precondition);
     }
 }
 

@@ -20,8 +20,8 @@ use crate::state::{
     apply::{Context, recovery::devices_first, validate},
     limits::{MAX_COPIES, MAX_PGS_PER_POOL},
     model::{
-        Component, Device, Domain, FaultSet, GroupReports, Kind, KnownConfig, Losses, Pg, Pool, Sdc, Sds, ServingSet,
-        WritePolicy,
+        Component, Device, Domain, FaultSet, GroupReports, Kind, KnownConfig, Losses, Pg, Pool, Registration, Sdc, Sds,
+        ServingSet, WritePolicy,
     },
 };
 
@@ -159,7 +159,10 @@ impl State {
         }
         for row in rows {
             // Its configuration may still have the name that the backup knows.
-            self.sds.put(Sds { former_name: row.former_name.filter(|name| taken.insert(name.clone())), ..row });
+            let former_name = row.former_name.filter(|name| taken.insert(name.clone()));
+            // A process that still runs is then told to register again, and not that another one has replaced it.
+            let registration = row.registration.or_else(|| with_devices.contains(&row.id).then(Registration::default));
+            self.sds.put(Sds { former_name, registration, ..row });
         }
         Ok(())
     }
