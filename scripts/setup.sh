@@ -48,7 +48,6 @@ if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then
   tool mkfs.btrfs btrfs-progs
   tool mount mount
   tool openssl openssl
-  tool nginx nginx
   tool faketime faketime
   tool nbdcopy libnbd-bin
   tool nbdkit nbdkit
@@ -92,6 +91,16 @@ axe_core() {
     say "setup: npm did not get axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED"
 }
 
+# nginx_binary: for the test of the manual's proxy. The package is unpacked and not installed, which would start a web server on port 80.
+nginx_binary() {
+  local dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/nginx
+  if has nginx || [ -x "$dir/usr/sbin/nginx" ]; then return; fi
+  say "setup: unpacking nginx into $dir"
+  mkdir -p "$dir"
+  (cd "$dir" && apt-get download -qq nginx 2>/dev/null && dpkg-deb -x nginx_*.deb . && rm nginx_*.deb) ||
+    say "setup: apt-get did not get nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
+}
+
 if [ ${#missing[@]} -gt 0 ]; then
   as_root=()
   if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
@@ -106,4 +115,7 @@ if [ ${#missing[@]} -gt 0 ]; then
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
-if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then axe_core; fi
+if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then
+  axe_core
+  nginx_binary
+fi

@@ -4,7 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::process::Command;
+use std::{env::var, process::Command};
 
 fn run(script: &str) {
     if !Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success()) {
@@ -16,7 +16,7 @@ fn run(script: &str) {
         .args(["--kill-after=10", "180", "unshare", "--net", "bash", "-c", &script])
         .current_dir(&dir)
         .env_clear()
-        .env("PATH", std::env::var_os("PATH").unwrap())
+        .env("PATH", path_with_nginx())
         .env("HOME", dir.path())
         .env("PROGRAM", env!("CARGO_BIN_EXE_pflex"))
         .env("DOCS", concat!(env!("CARGO_MANIFEST_DIR"), "/docs"))
@@ -24,6 +24,12 @@ fn run(script: &str) {
         .unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && stdout.ends_with("passed\n"), "{stdout}{stderr}");
+}
+
+/// `make setup` unpacks nginx into the cache.
+fn path_with_nginx() -> String {
+    let cache = var("XDG_CACHE_HOME").unwrap_or_else(|_| var("HOME").unwrap_or_default() + "/.cache");
+    format!("{}:{cache}/pflex/nginx/usr/sbin", var("PATH").unwrap())
 }
 
 #[test]
