@@ -8,7 +8,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use crate::{
     kit::{
         ByHand, Cluster,
-        io::{eventually, until},
+        io::{disk, eventually, expect_block, until},
     },
     model::Model,
     random::{differences, map_new, perform, start, used, variable},
@@ -48,6 +48,7 @@ impl Life {
 
     /// Brings the cluster back from `source`, and compares names, sizes and data. Nothing is mapped again.
     fn restore(&mut self, source: &str) {
+        let mut attached = disk(&self.cluster);
         let config = self.cluster.dir().join("mdm1/config.toml").display().to_string();
         // A dying MDM may still say that it has a leader.
         let restore = format!("cluster restore {source} --config {config} --yes");
@@ -56,6 +57,8 @@ impl Life {
         let is_ended = || self.cluster.run("cluster end-recovery", &[]).status.success();
         eventually("the recovery ends", || is_ended().then_some(()));
         assert_eq!(differences(&self.cluster, &self.model), [""; 0], "restored with {source}");
+        // An application that stayed attached has only waited.
+        expect_block(&mut attached, 0, 0);
     }
 }
 

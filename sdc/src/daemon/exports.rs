@@ -89,7 +89,13 @@ impl MappedVolumes {
     /// Takes a map: routes first, so that a volume that appears can be used.
     pub fn follow(&self, map: Option<&ClusterMap>) {
         let Some(map) = map else { return };
-        let before = std::mem::replace(&mut *self.followed.lock().unwrap_or_else(PoisonError::into_inner), map.clone());
+        let mut followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+        // S19: a restored cluster lacks volumes until the catalogs have come. The exports stay, and their IO waits.
+        let keeps_exports = map.recovering && !self.read().is_empty();
+        let listed = if keeps_exports { &*followed } else { map };
+        let map = &ClusterMap { volumes: listed.volumes.clone(), pools: listed.pools.clone(), ..map.clone() };
+        let before = std::mem::replace(&mut *followed, map.clone());
+        drop(followed);
         let same_routes =
             map.pgs.is_same(&before.pgs) && map.devices.is_same(&before.devices) && map.sds.is_same(&before.sds);
         if !same_routes {
