@@ -29,7 +29,7 @@ fn run(script: &str) {
 /// `make setup` unpacks nginx into the cache.
 fn path_with_nginx() -> String {
     let cache = var("XDG_CACHE_HOME").unwrap_or_else(|_| var("HOME").unwrap_or_default() + "/.cache");
-    format!("{}:{cache}/pflex/nginx/usr/sbin", var("PATH").unwrap())
+    format!("{}:/usr/sbin:{cache}/pflex/nginx/usr/sbin", var("PATH").unwrap())
 }
 
 #[test]
