@@ -462,13 +462,17 @@ reads db 0x5a
 "$pflex" volume map db@first sdc1 >/dev/null
 qemu-io -f raw -c 'write -P 0x5b 0 4M' nbd://127.0.0.1:8005/db
 
-echo "no backup and no configuration"
+echo "no backup, no configuration, and expired certificates"
 power_off mdm1 sds1 sds2 sdc1
+printf '#!/bin/sh\nexec env LD_PRELOAD=%s FAKETIME=+400d FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 %s "$@"\n' "$faketime" "$pflex" >later
+chmod +x later
+pflex=$dir/later
 rm -r mdm1
 "$pflex" cluster restore --from-servers --ca sds1/tls/ca-cert.pem --address 10.99.0.1 --data-dir mdm1 --config mdm1/mdm.toml --yes
 trust sds1 sds2 sdc1
-start mdm1 sdc1 sds1 sds2
+start mdm1 sds1 sds2
 until_so "$pflex" cluster end-recovery
+start sdc1
 reads db 0x5b
 reads db@first 0x5a
 until_so "$pflex" status --check
@@ -538,15 +542,21 @@ fn a_cluster_in_plain_text_is_secured_by_one_command_while_io_goes_on() {
     assert!(said.contains("encrypted and well") && said.contains("db"), "{said}");
 }
 
+/// The story with `$faketime` set. None: that library is not installed.
+fn with_faketime(story: &str) -> Option<String> {
+    let mut libraries =
+        fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));
+    let found = libraries.find(|library| library.exists());
+    if found.is_none() {
+        eprintln!("libfaketime is not installed; nothing was tested");
+    }
+    found.map(|library| format!("faketime={}{story}", library.display()))
+}
+
 #[test]
 fn a_cluster_comes_back_by_itself_after_400_days_off_and_after_wrong_clocks() {
-    let libraries =
-        fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));
-    let Some(faketime) = libraries.into_iter().find(|library| library.exists()) else {
-        return eprintln!("libfaketime is not installed; nothing was tested");
-    };
+    let Some(story) = with_faketime(CLOCKS) else { return };
     let dir = tempfile::tempdir().unwrap();
-    let story = format!("faketime={}{CLOCKS}", faketime.display());
     let logs = ["mdm1", "mdm2", "mdm3", "sds1", "sds2", "sdc1", "sdc2", "mgmt1"];
     let Some(said) = told(&story, dir.path(), &logs) else { return };
     assert!(said.contains("back and well"), "{said}");
@@ -554,7 +564,8 @@ fn a_cluster_comes_back_by_itself_after_400_days_off_and_after_wrong_clocks() {
 
 #[test]
 fn a_cluster_with_tls_comes_back_from_servers_that_no_backup_knows() {
+    let Some(story) = with_faketime(LOST_MDMS) else { return };
     let dir = tempfile::tempdir().unwrap();
-    let Some(said) = told(LOST_MDMS, dir.path(), &["mdm1", "sds1", "sds2", "sdc1"]) else { return };
+    let Some(said) = told(&story, dir.path(), &["mdm1", "sds1", "sds2", "sdc1"]) else { return };
     assert!(said.contains("rebuilt and well") && said.contains("users and keys"), "{said}");
 }

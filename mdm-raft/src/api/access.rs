@@ -11,7 +11,7 @@ use pflex_common::{
 };
 use pflex_proto::{
     bearer::{AUTHORIZATION, Bearer},
-    ids::{MdmId, SdsId},
+    ids::MdmId,
     pb::RequestId,
     roles::{self, Need, Role},
     status::{self, Reason},
@@ -206,11 +206,8 @@ impl Api {
     /// A process that its certificate names; none: it was removed, and what it has is worth nothing any more.
     fn process(&self, member: &Member, path: &str) -> Option<Who> {
         // S19: a server that was added after the backup introduces itself with its catalog, and can do nothing else.
-        let newer_server = |state: &State| {
-            let id = SdsId(member.id.try_into().ok()?);
-            let is_catalog = member.part == Part::Sds && path.ends_with("Recovery/ReportCatalog");
-            (is_catalog && state.may_be_newer_than_backup(id)).then(|| format!("#{id}"))
-        };
+        let newer_server =
+            |state: &State| state.name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
         let name = self.look(|state| state.part_name(member.part, member.id).or_else(|| newer_server(state)))?;
         let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
         let role = match member.part {

@@ -317,6 +317,14 @@ fn totals(state: &State, used: &BTreeMap<SdsId, u64>, heard: &convert::Heard<'_>
         let object = format!("sds {}", sds.name);
         match (&sds.registration, sds.alive) {
             (None, _) => answer.reasons.push(notice(object, "it was created and never started".to_owned())),
+            (Some(_), false) if sds.awaited => {
+                let why = if state.has_returned(sds.id) {
+                    "it is back, and waits for the other servers of its pool"
+                } else {
+                    "it has not registered since the restore"
+                };
+                answer.reasons.push(warning(object, why.to_owned()));
+            }
             (Some(_), false) => {
                 let component =
                     crate::state::model::Component { kind: crate::state::model::Kind::Sds, id: sds.id.get() };

@@ -193,7 +193,10 @@ impl Joining for Api {
         });
         let untrusted = || refused(format!("it is not from a CA that the cluster trusts; {certify}"));
         let (member, key, raw_key) = verified.ok_or_else(untrusted)?;
-        let Some(name) = self.look(|state| state.part_name(member.part, member.id)) else {
+        // S19: a server that the backup lacks needs a valid certificate to send its catalog.
+        let name =
+            |state: &State| state.part_name(member.part, member.id).or_else(|| state.name_of_newer_server(&member));
+        let Some(name) = self.look(name) else {
             return Err(refused(removed(&member)));
         };
         if self.look(|state| state.is_replaced_key(member, &raw_key)) {

@@ -117,7 +117,7 @@ pub fn restore(config: &MdmConfig, path: &Path) -> Result<Restored, RestoreError
     }
     let restored = State::restored(rows.into_iter(), wall_seconds(), new_secret()?)
         .map_err(|source| RestoreError::State { path: path.into(), source })?;
-    make_store(config, &restored, Revision(head.revision), (head.term, head.index))
+    make_store(config, &restored, Revision(head.revision))
 }
 
 /// Makes the member's store without a backup; the servers fill it when they connect.
@@ -143,22 +143,21 @@ pub fn restore_from_servers(config: &MdmConfig, certificates: Option<&str>) -> R
     let closed = certificates.is_some() || config.addresses.api.parse::<Endpoint>().is_ok_and(|api| api.is_local());
     let restored = State::without_backup(config.cluster, closed, authorities.collect(), wall_seconds(), new_secret()?)
         .map_err(RestoreError::Empty)?;
-    make_store(config, &restored, Revision(0), (0, 0))
+    make_store(config, &restored, Revision(0))
 }
 
 fn make_store(
     config: &MdmConfig,
     restored: &RestoredState,
     backup_revision: Revision,
-    (term, index): (u64, u64),
 ) -> Result<Restored, RestoreError> {
     let store = config.store.unwrap_or_else(|| StoreUuid(Uuid::new_v4()));
     let identity = StoreIdentity { cluster: config.cluster, node: config.id, store };
     let node =
         MdmNode { raft_address: config.addresses.raft.clone(), api_address: config.addresses.api.clone(), store };
-    // The term skips as far as the revision, so that it is above that of an earlier restore too.
-    let further = restored.revision.get().saturating_sub(backup_revision.get() + State::RESTORE_SKIP);
-    RaftGroup::restore_store(&config.dir, identity, node, restored, (term + further, index))?;
+    // Term and index both begin at the restored revision, which is ahead of all earlier ones.
+    let before_skip = restored.revision.get().saturating_sub(State::RESTORE_SKIP);
+    RaftGroup::restore_store(&config.dir, identity, node, restored, (before_skip, before_skip))?;
     Ok(Restored { cluster: config.cluster, generation: restored.generation, backup_revision, store })
 }
 

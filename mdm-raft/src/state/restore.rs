@@ -107,7 +107,9 @@ impl State {
         let before = state.position();
         // An earlier restore, of this backup or of none, may have gone beyond the backup's numbers by more than a skip.
         let floor = wall_seconds.saturating_mul(COMMANDS_PER_SECOND);
-        let revision = Revision((before.revision.get() + SKIP).max(floor));
+        // A backup from after such a restore follows the clock already. Another skip would put it ahead of the next restore.
+        let follows_clock = cluster.catalogs.is_some() && before.revision.get() < floor;
+        let revision = Revision(if follows_clock { floor } else { floor.max(before.revision.get() + SKIP) });
         let position =
             Position { revision, command_version_used: CATALOG_VERSION.max(before.command_version_used), ..before };
 

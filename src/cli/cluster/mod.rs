@@ -207,7 +207,7 @@ pub(super) enum Verb {
         after_help = "Each SDS reports the newest configurations it knows when it starts; those decide which copies hold every\n\
         acknowledged write. It is refused while one has not reported (`pflex status` names them). A group whose only\n\
         in-sync copies are on servers given up stays unavailable until they return, or `pflex pg force-promote`.\n\
-        Those that return wait for the others of their pool; run this again to give up the ones that are still missing.\n\n\
+        Such a pool waits for all its servers; run this a second time to serve what is there.\n\n\
         Examples:\n  pflex cluster end-recovery\n  pflex cluster end-recovery --without sds3 --yes"
     )]
     EndRecovery {

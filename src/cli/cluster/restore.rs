@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     cli::volume::warn_without_data,
-    client::change,
+    client::{Freshness, change},
     confirm::{ConfirmArgs, confirm_to},
     daemon::Certificates,
     error::{Exit, Failure},
@@ -75,8 +75,8 @@ pub(super) async fn finish(tool: &Tool, file: &MdmFile, config: &Path, restored:
     if let Some(dir) = file.tls.as_deref().filter(is_unusable) {
         replace_certificates(file, dir).await?;
     }
-    eprintln!("restored; next: start it with `pflex mdm --config {}`, add other MDMs with", config.display());
-    eprintln!("`pflex cluster add-node`, start every SDS, and then `pflex cluster end-recovery`");
+    eprintln!("restored; next: start it with `pflex mdm --config {}`, start every SDS,", config.display());
+    eprintln!("run `pflex cluster end-recovery`, and add other MDMs with `pflex cluster add-node`");
     let row = Record::new(restored.cluster.to_string())
         .column("cluster_id", "CLUSTER", restored.cluster.to_string())
         .column("generation", "GENERATION", restored.generation.get())
@@ -124,6 +124,12 @@ pub(super) async fn end_recovery(tool: &Tool, without: Vec<String>, args: Confir
     let request = EndRecoveryRequest { request: None, without };
     let reply = change!(session, "end the recovery", ClusterClient.end_recovery(request))?;
     eprintln!("the recovery is over; placement groups may be served");
+    // The recovery has ended even if the status cannot be read.
+    let reasons =
+        super::fetch(&session, Freshness::Linearizable).await.map(|status| status.reasons).unwrap_or_default();
+    for reason in reasons.iter().filter(|reason| reason.severity == "critical") {
+        eprintln!("critical: {}: {}", reason.object, reason.why);
+    }
     warn_without_data(reply.without_data.iter().map(String::as_str));
     Ok(())
 }

@@ -1,21 +1,24 @@
 //! Servers that were given up at the end of a recovery, and return after all (S19).
 //!
-//! A returning server cannot tell whether the others went on without it. So while a pool has placement groups that nobody has
-//! served since the restore, its returning servers report and then wait: until every awaited device of the pool has reported, or
-//! the operator gives the rest up again. The newest configuration wins then, in whatever order they came.
+//! A server cannot tell whether the others went on without it. So a pool that the recovery leaves with an unavailable placement
+//! group waits, and so do its returning servers: until every awaited device of the pool has reported, or the operator gives the
+//! rest up a second time. The newest configuration wins then, in whatever order they came.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_proto::ids::{DeviceId, PgId, PoolId, SdsId};
+use pflex_proto::ids::{DeviceId, Member, PgId, PoolId, SdsId};
 
 use super::{Effect, Refusal, done, double::listed};
 use crate::{
     command::ErrorCode,
-    state::{State, model::Device},
+    state::{
+        State,
+        model::{Device, Pg},
+    },
 };
 
 impl State {
-    /// The pools whose returned servers wait for others, each with a sentence that says for whom and what to do.
+    /// The pools that wait for servers, each with a sentence that says for whom and what to do.
     pub fn pools_waiting_for_servers(&self) -> Vec<(PoolId, String)> {
         self.waiting_pools().into_iter().map(|pool| (pool, self.describe_wait(pool))).collect()
     }
@@ -35,6 +38,23 @@ impl State {
         Err(Refusal::new(ErrorCode::ReportFirst, format!("sds {sds}"), self.describe_wait(pool)))
     }
 
+    /// At the end of a recovery: a pool with an unavailable placement group cannot serve its volumes anyway. Its other placement
+    /// groups stay closed too if a missing server may have newer data of them, which serving would overwrite.
+    pub(super) fn close_incomplete_pools(&mut self) {
+        let away = |pg: &Pg| -> Vec<Member> {
+            let silent = self.choice_for(pg.id).into_iter().flat_map(|choice| choice.silent);
+            silent.filter(|it| pg.replicas.contains(&it.device)).filter_map(|it| self.present_life(it.device)).collect()
+        };
+        let incomplete = self.pgs.values().filter(|pg| self.is_unserved(pg) && !away(pg).is_empty());
+        let incomplete: BTreeSet<PoolId> =
+            incomplete.map(|pg| pg.id.pool).filter(|pool| self.holds_back(*pool)).collect();
+        let open = self.pgs.values().filter(|pg| incomplete.contains(&pg.id.pool) && !self.is_unserved(pg));
+        let closed: Vec<_> = open.map(|pg| (pg.id, away(pg))).filter(|(_, away)| !away.is_empty()).collect();
+        for (id, away) in closed {
+            self.pgs.update(id, |pg| (pg.config.in_sync, pg.config.primary) = (away, None));
+        }
+    }
+
     /// After the report of a device: reopens its pool if no other device is missing.
     pub(super) fn reopen_if_complete(&mut self, device: DeviceId) {
         let pool = self.devices.get(device).and_then(|device| device.pool);
@@ -45,13 +65,16 @@ impl State {
 
     /// `end-recovery` after the recovery: reopens the waiting pools whose missing servers are all in `without`.
     pub(super) fn give_up_again(&mut self, without: &[String]) -> Effect {
+        let waiting = self.waiting_pools();
+        let Some(first) = waiting.first().copied() else {
+            return Err(Refusal::new(ErrorCode::Precondition, "cluster", "it is not in recovery"));
+        };
         let without = without.iter().map(|name| Ok(self.named_sds(name)?.id));
         let without = without.collect::<Result<BTreeSet<SdsId>, Refusal>>()?;
-        let (ready, blocked): (Vec<_>, Vec<_>) =
-            self.waiting_pools().into_iter().partition(|pool| self.missing_servers(*pool).is_subset(&without));
+        let ready: Vec<PoolId> =
+            waiting.into_iter().filter(|pool| self.missing_servers(*pool).is_subset(&without)).collect();
         if ready.is_empty() {
-            let what = blocked.first().map_or_else(|| "it is not in recovery".to_owned(), |it| self.describe_wait(*it));
-            return Err(Refusal::new(ErrorCode::Precondition, "cluster", what));
+            return Err(Refusal::new(ErrorCode::Precondition, "cluster", self.describe_wait(first)));
         }
         ready.into_iter().for_each(|pool| self.reopen(pool));
         done(0_u64)
@@ -79,6 +102,10 @@ impl State {
     fn waiting_pools(&self) -> BTreeSet<PoolId> {
         let returned = self.devices.values().filter(|device| device.awaited && device.reported_by.is_some());
         let mut pools: BTreeSet<PoolId> = returned.filter_map(|device| device.pool).collect();
+        let unserved = self.group_reports.keys().filter(|id| self.pgs.get(*id).is_some_and(|pg| self.is_unserved(pg)));
+        let closed =
+            unserved.filter(|id| self.choice_for(*id).is_some_and(|it| !it.good.is_empty() && !it.silent.is_empty()));
+        pools.extend(closed.map(|id| id.pool));
         pools.retain(|pool| self.holds_back(*pool));
         pools
     }
@@ -92,8 +119,8 @@ impl State {
         let missing = self.missing_servers(pool).into_iter().filter_map(|sds| self.sds.get(sds));
         let missing: Vec<String> = missing.map(|sds| sds.name.clone()).collect();
         format!(
-            "the returned servers of pool {} are waiting for {}, which may have newer data; start them, or give them up with \
-             `pflex cluster end-recovery --without {}`",
+            "pool {} is waiting for {}, which may have newer data than the servers that are here; start them, or give them up \
+             a second time with `pflex cluster end-recovery --without {}`",
             self.pools.get(pool).map_or("", |pool| &pool.name),
             listed(&missing),
             missing.join(" --without ")

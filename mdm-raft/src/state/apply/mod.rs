@@ -183,8 +183,14 @@ impl State {
             Body::ChangeSettings(change) => self.change_settings(change),
             Body::CreateDomain(create) => self.create_domain(create),
             Body::CreatePool(create) => self.create_pool(create),
-            Body::CreateSds(create) => self.create_sds(create),
-            Body::CreateSdc(create) => self.create_sdc(create),
+            Body::CreateSds(create) => {
+                let if_not_exists = create.if_not_exists || self.may_add_again();
+                self.create_sds(&proto::CreateSds { if_not_exists, ..create.clone() })
+            }
+            Body::CreateSdc(create) => {
+                let if_not_exists = create.if_not_exists || self.may_add_again();
+                self.create_sdc(&proto::CreateSdc { if_not_exists, ..create.clone() })
+            }
             Body::Delete(delete) => self.delete(context, delete),
             Body::Rename(rename) => self.rename(rename),
             Body::RemoveDevice(remove) => self.remove_device(remove),

@@ -310,7 +310,8 @@ impl State {
             return self.give_up_again(&end.without);
         };
         if self.awaits_first_catalog() {
-            let what = "no server has sent its catalog yet; start the servers, and see their logs if they are running";
+            let what = "no server has sent its catalog yet; start the servers. Those that run have none: \
+                        servers of 0.3.0 need a backup";
             return Err(Refusal::new(ErrorCode::Precondition, "cluster", what));
         }
         let mut awaited = self.awaited_sds();
@@ -323,7 +324,8 @@ impl State {
             }
         }
         if !awaited.is_empty() {
-            let missing: Vec<String> = awaited.iter().map(|sds| self.what_is_awaited(*sds)).collect();
+            let missing: Vec<String> =
+                awaited.iter().map(|sds| format!("{} not reported", self.what_is_awaited(*sds))).collect();
             let without: Vec<String> = awaited
                 .iter()
                 .filter_map(|sds| self.sds.get(*sds))
@@ -334,7 +336,8 @@ impl State {
                 names => format!(", and these volumes have data nowhere else: {}", listed(names)),
             };
             let what = format!(
-                "{} not reported since the restore{volumes}; start what is not lost, and give up what is with {}",
+                "{} since the restore{volumes}; start the missing servers, or give up the missing devices with {} \
+                 (devices that have reported still count)",
                 missing.join(", "),
                 without.join(" ")
             );
@@ -352,6 +355,7 @@ impl State {
         }
         self.place_recovered_pools();
         self.config.put(ConfigRow::Cluster(Cluster { recovering: false, ..cluster }));
+        self.close_incomplete_pools();
         let pools = self.pools.keys().collect();
         self.adopt_trees(&pools, &pools);
         self.raise_heads(&self.trees.keys().collect());

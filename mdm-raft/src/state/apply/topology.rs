@@ -111,7 +111,7 @@ impl State {
     pub(super) fn create_sds(&mut self, create: &proto::CreateSds) -> Effect {
         let name = validate::name("sds", &create.name)?;
         if let Some(sds) = self.sds_by_name(&name) {
-            return if create.if_not_exists || self.may_add_again() {
+            return if create.if_not_exists {
                 created(sds.id.get(), true)
             } else {
                 Err(validate::exists("sds", &name))
@@ -149,7 +149,8 @@ impl State {
     }
 
     /// The restore procedure of 0.3.0 adds newer servers and clients again. A catalog may have brought them back already.
-    fn may_add_again(&self) -> bool {
+    /// Not for joins, which would take over an existing component.
+    pub(super) fn may_add_again(&self) -> bool {
         self.is_recovering() && self.catalog_recovery().is_some()
     }
 
@@ -164,7 +165,7 @@ impl State {
     pub(super) fn create_sdc(&mut self, create: &proto::CreateSdc) -> Effect {
         let name = validate::name("sdc", &create.name)?;
         if let Some(sdc) = self.sdc_by_name(&name) {
-            return if create.if_not_exists || self.may_add_again() {
+            return if create.if_not_exists {
                 created(sdc.id.get(), true)
             } else {
                 Err(validate::exists("sdc", &name))

@@ -364,7 +364,7 @@ impl State {
         }
         // The end of a recovery chooses anew who was in sync (S19), and in a pool without volumes there is nothing to lose.
         let chosen = self.config.changes().any(|(key, ..)| key == super::rows::cluster::ConfigKey::Cluster);
-        // So does the return of servers that were given up, for the placement groups that nobody has served since.
+        // So does the return of servers that were given up, for the placement groups that had no primary since.
         let had_base = self.group_reports.changes().filter(|(_, before, _)| before.is_some_and(|it| it.base.is_some()));
         let is_released = self
             .devices

@@ -5,7 +5,7 @@ use pflex_proto::ids::{LogTime, ProcessId, Revision, SdsId};
 /// Marks a cluster that was restored by a release with catalogs. Other restored clusters apply commands as 0.3.0 does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CatalogRecovery {
-    /// The last server id that the backup gave out. An unknown server up to this id was removed.
+    /// The last server id of the backup and the catalogs. An unknown server up to this id was removed.
     pub last_server: SdsId,
     /// There was no backup: the cluster is rebuilt from the servers alone.
     pub without_backup: bool,

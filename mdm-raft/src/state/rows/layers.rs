@@ -318,7 +318,7 @@ mod tests {
             VolumeTree::decode(&cut_key, &tree.encode()).is_err() && Cut::decode(&tree_key, &cut.encode()).is_err()
         );
         assert!(VolumeTree::decode(&VolumeTree::encode_key(VtreeId(6)), &tree.encode()).is_err(), "of another tree");
-        for key in [&[][..], &[0; 16], &[5, 0, 0, 0, 0, 0, 0, 0, 1]] {
+        for key in [&[][..], &[0; 16], &[6, 0, 0, 0, 0, 0, 0, 0, 1]] {
             assert!(LayersRow::of(key).is_err(), "{key:?}");
         }
     }

@@ -277,6 +277,43 @@ fn servers_that_were_given_up_bring_the_newest_data_in_any_order() {
 }
 
 #[test]
+fn a_stale_server_that_was_in_time_serves_nothing_of_a_pool_that_needs_the_others() {
+    let (before, backup) = one_stopped_early();
+    let with_stale_server = || {
+        let mut world = restored(&backup.dump());
+        returns(&mut world, [1], &backup);
+        world.ok(end(&["s2", "s3"]));
+        assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_none()));
+        assert_eq!(world.state.pools_waiting_for_servers().len(), 1);
+        world
+    };
+    let mut world = with_stale_server();
+    let registrations = [2, 3].map(|n| reports(&mut world, n, &before.state));
+    registrations.into_iter().for_each(|registration| drop(world.ok(registration)));
+    assert_same(&world, &before);
+    assert!(world.state.all_pgs().all(|pg| pg.config.member(DeviceId(1)).is_none()), "1 missed writes");
+
+    let mut world = with_stale_server();
+    world.ok(end(&["s2", "s3"]));
+    assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_some() == pg.replicas.contains(&DeviceId(1))));
+    assert_eq!(world.state.pools_waiting_for_servers(), []);
+}
+
+#[test]
+fn a_late_catalog_that_calls_a_registered_server_in_sync_is_adopted() {
+    let (mut before, backup) = one_stopped_early();
+    let mut world = restored(&backup.dump());
+    returns(&mut world, [1], &backup);
+    world.ok(end(&["s2", "s3"]));
+    // Server 1 was down and not yet declared lost when this volume was created.
+    before = World { state: backup.clone(), revision: before.revision, now: before.now, ..World::default() };
+    before.ok(create_volume("last", GIB));
+    let registrations = [2, 3].map(|n| reports(&mut world, n, &before.state));
+    registrations.into_iter().for_each(|registration| drop(world.ok(registration)));
+    assert_same(&world, &before);
+}
+
+#[test]
 fn the_operator_ends_the_wait_for_a_server_that_stays_lost() {
     let (before, backup) = one_stopped_early();
     let mut world = restored(&backup.dump());
@@ -330,6 +367,44 @@ fn one_backup_can_be_restored_twice() {
     world.ok(create_volume("next", GIB));
     assert!(world.state.volume_by_name("next").unwrap().id > VolumeId(last.get() + 1), "no id is given out twice");
     assert!(!is_deleted(&world, last.get() + 1));
+}
+
+#[test]
+fn each_restore_begins_above_the_one_before_whatever_its_backup() {
+    let (lost, backup) = backed_up();
+    let restore = |backup: &State, wall_seconds| {
+        let rows = backup.dump().into_iter().filter(|row| crate::backup::is_kept(row.0));
+        State::restored(rows, wall_seconds, [2; 32]).unwrap()
+    };
+    let first = restore(&backup, 1_799_999_000);
+    let second = restore(&first.state, 1_799_999_500);
+    assert!(first.revision < second.revision && second.revision < without_backup(&lost).state.revision());
+    assert!(restore(&second.state, 1).revision > second.revision, "also with a wrong clock");
+}
+
+#[test]
+fn a_removed_server_sends_no_catalog_once_a_newer_one_is_known() {
+    let (mut before, _) = backed_up();
+    ["removed", "later"].into_iter().for_each(|name| drop(before.ok(create_sds(name))));
+    before.ok(delete(proto::Object::Sds, "removed"));
+    let mut world = without_backup(&before);
+    let forged = pb::ClusterMap { revision: u64::MAX, ..catalog(&before.state) };
+    assert_eq!(world.refused(parts(&world, 3, &forged).remove(0)), ErrorCode::Invalid);
+    upload(&mut world, 1, &catalog(&before.state));
+    assert_eq!([3, 5].map(|id| world.state.may_be_newer_than_backup(id.into())), [false, true]);
+}
+
+#[test]
+fn a_protection_of_after_the_backup_is_not_extended_by_the_age_of_the_backup() {
+    let (mut before, backup) = backed_up();
+    take(&mut before, &[("db", "a")]);
+    let (mut world, mut catalog) = (restored(&backup.dump()), catalog(&before.state));
+    let snapshot = catalog.volumes.last_mut().unwrap();
+    // Commands of the tests have the wall-clock time 1,700,000,000,000.
+    (snapshot.protected_until_ms, snapshot.protected_until_log_ms) = (1_700_000_060_000, 200 * 86_400_000);
+    upload(&mut world, 1, &catalog);
+    let protection = world.state.volume_by_name("db@a").unwrap().protected.unwrap();
+    assert_eq!(protection.until.get(), world.state.log_time().get() + 60_000);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod volumes;
 
 use std::collections::BTreeSet;
 
+use pflex_common::certificate::{Member, Part};
 use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PoolId, Revision, SdsId, VolumeId},
     pb,
@@ -63,8 +64,16 @@ impl State {
 
     /// Whether a server that the cluster does not know may have been added after the backup, and may still send its catalog.
     pub fn may_be_newer_than_backup(&self, sds: SdsId) -> bool {
+        let predates_restore =
+            sds.get() / Self::RESTORE_SKIP_SHORT < self.counters().sds.get() / Self::RESTORE_SKIP_SHORT;
         self.catalog_recovery().is_some_and(|recovery| sds > recovery.last_server)
-            && (self.is_recovering() || !self.dormant_pools().is_empty())
+            && (self.is_recovering() || (predates_restore && self.devices.values().any(|device| device.awaited)))
+    }
+
+    /// A provisional name for the holder of a certificate, if that is such a server.
+    pub fn name_of_newer_server(&self, member: &Member) -> Option<String> {
+        let id = SdsId(member.id.try_into().ok()?);
+        (member.part == Part::Sds && self.may_be_newer_than_backup(id)).then(|| format!("#{id}"))
     }
 
     /// Stores a part of a catalog, and adopts the catalog with its last part.
@@ -79,6 +88,12 @@ impl State {
         let (revision, index) = (Revision(part.revision), part.index);
         if revision <= cluster.revision_of_backup {
             return done(0_u64);
+        }
+        if revision >= context.revision {
+            return Err(validate::invalid(
+                object,
+                format!("its catalog has revision {revision}, which is not before the restore"),
+            ));
         }
         if index as usize >= MAX_CATALOG_PARTS {
             return Err(validate::limit(object, MAX_CATALOG_PARTS, "parts of a catalog"));
@@ -161,7 +176,11 @@ impl State {
         if let Some(cluster) = self.cluster().cloned() {
             let devices_of_backup = cluster.devices_of_backup.max(last_device);
             let revision_of_backup = Revision(catalog.revision);
-            self.config.put(ConfigRow::Cluster(Cluster { devices_of_backup, revision_of_backup, ..cluster }));
+            let last_server =
+                catalog.sds.iter().map(|sds| SdsId(sds.id)).max().filter(|_| recovering).unwrap_or_default();
+            let catalogs =
+                cluster.catalogs.map(|it| CatalogRecovery { last_server: it.last_server.max(last_server), ..it });
+            self.config.put(ConfigRow::Cluster(Cluster { devices_of_backup, revision_of_backup, catalogs, ..cluster }));
         }
         Ok(too_late)
     }

@@ -17,7 +17,11 @@ use pflex_proto::{
 use super::{Adoption, claim_name};
 use crate::state::{
     State,
-    apply::{Context, recovery::devices_first, validate},
+    apply::{
+        Context,
+        recovery::{devices_first, leave_behind},
+        validate,
+    },
     limits::{MAX_COPIES, MAX_PGS_PER_POOL},
     model::{
         Component, Device, Domain, FaultSet, GroupReports, Kind, KnownConfig, Losses, Pg, Pool, Registration, Sdc, Sds,
@@ -228,11 +232,17 @@ impl State {
             let present = self.present_life(member.device).filter(|_| replicas.contains(&member.device))?;
             Some(Member { incarnation: member.incarnation.min(present.incarnation), ..present })
         };
+        let mut in_sync: Vec<Member> = known.in_sync.iter().filter_map(member).collect();
+        if !self.is_recovering() {
+            // A registered device would serve at once. It counts again when the pool is reopened.
+            let is_registered = |it: &&mut Member| self.devices.get(it.device).is_some_and(|device| !device.awaited);
+            in_sync.iter_mut().filter(is_registered).for_each(leave_behind);
+        }
         let before = self.pgs.get(id).map(|pg| (pg.config.epoch.next(), pg.config.volatility)).unwrap_or_default();
         let config = ServingSet {
             epoch: Epoch(known.epoch.get().saturating_add(Self::RESTORE_SKIP)).max(before.0),
             primary: None,
-            in_sync: known.in_sync.iter().filter_map(member).collect(),
+            in_sync,
             volatility: VolatilityId(known.volatility.get().saturating_add(Self::RESTORE_SKIP)).max(before.1),
         };
         let (holders, forgot) = (Vec::new(), BTreeSet::new());
@@ -281,8 +291,8 @@ fn awaited_device(context: Context, device: &DeviceInfo) -> Device {
         pool: device.pool,
         incarnation: device.incarnation,
         capacity: device.capacity,
-        // Its registration brings the path.
-        path: String::new(),
+        // Until its registration brings the path.
+        path: format!("disk {}", device.uuid),
         alive: false,
         losses: Losses::default(),
         awaited: true,

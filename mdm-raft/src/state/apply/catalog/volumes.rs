@@ -59,7 +59,7 @@ impl State {
         for id in &obsolete {
             self.volumes.remove(*id);
         }
-        // Servers keep the chunks of a volume that is dropped here and that nobody deleted.
+        // Servers keep the chunks of a volume that is dropped here without a deletion.
         let undeleted = obsolete.into_iter().filter(|id| !contains(&known, *id)).map(|id| (id, id)).collect();
         self.update_unaccounted(known, undeleted);
 
@@ -95,14 +95,16 @@ impl State {
         for key in self.mappings.keys().filter(is_stale).collect::<Vec<_>>() {
             self.mappings.remove(key);
         }
-        let has_lost_log_time = self.catalog_recovery().is_some_and(|recovery| recovery.without_backup);
         for (id, (volume, mappings)) in adopted {
             let before = self.volumes.get(id);
             // S20: no earlier token is valid.
             let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
             let epoch = before.map_or(epoch, |before| before.epoch.next().max(epoch));
             let policy = before.and_then(|before| before.policy);
-            let protected = volume.protected.map(|it| if has_lost_log_time { by_wall_clock(context, it) } else { it });
+            let is_unchanged =
+                |it: &Protection| volume.protected.is_some_and(|new| new.until_wall_ms == it.until_wall_ms);
+            let unchanged = before.and_then(|before| before.protected).filter(is_unchanged);
+            let protected = unchanged.or(volume.protected.map(|it| by_wall_clock(context, it)));
             let name = claim_name(&mut taken, &volume.name, id.get());
             self.pools.update(volume.pool, |pool| pool.used = true);
             self.volumes.put(Volume { name, epoch, policy, protected, ..volume });
@@ -130,7 +132,7 @@ fn tree_of(raw: &pb::Tree) -> Result<VolumeTree, String> {
     })
 }
 
-/// Without a backup, log time starts again at 0. The old deadline would extend the protection by the age of the lost cluster.
+/// Log time went back to that of the backup, so the old deadline would extend the protection by the age of the backup.
 fn by_wall_clock(context: Context, protection: Protection) -> Protection {
     let left_ms = protection.until_wall_ms.saturating_sub(context.wall_time_ms);
     Protection { until: LogTime(context.log_time.get().saturating_add(left_ms)), ..protection }
