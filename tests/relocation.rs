@@ -225,3 +225,16 @@ fn snapshots_clones_and_moves_of_after_a_backup_survive_the_restore_of_the_mdms(
     mark(&mut disk(&cluster), 4);
     expect_marked(&cluster, "demo@later", 3);
 }
+
+#[test]
+fn a_move_in_a_restored_cluster_frees_the_old_pool() {
+    let cluster = Cluster::start();
+    let _third = add_pool(&cluster, "sync", 1 << 30);
+    keep(&mut disk(&cluster), KEPT);
+    let _mdm = restore(&cluster, &back_up(&cluster));
+    end_recovery(&cluster);
+    cluster.expect(0, "volume move demo --pool other --wait");
+    let holds_data = |device: &&serde_json::Value| number(device, "used_bytes") > 0;
+    until(&cluster, "device stats", |rows| rows.as_array().is_some_and(|it| it.iter().filter(holds_data).count() == 1));
+    expect_kept(&mut disk(&cluster), KEPT);
+}

@@ -201,7 +201,9 @@ impl Worker {
             return;
         }
         for id in self.map.volumes.changed_since(&before.volumes) {
-            if let Some(old) = before.volumes.get(&id).filter(|_| self.map.is_deleted(id)) {
+            // A move leaves a tree behind too. The sweep would keep it for a day in a cluster that was ever restored.
+            let is_gone = |tree| self.map.is_deleted(id) || self.map.is_tree_deleted(tree);
+            if let Some(old) = before.volumes.get(&id).filter(|old| is_gone(old.vtree)) {
                 self.orphans.doom(old.vtree);
             }
         }
