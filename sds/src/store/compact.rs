@@ -15,14 +15,19 @@ use pflex_proto::{
 use super::{
     Store,
     layers::{Held, Spot},
+    packed::UNIT_BLOCKS,
     pipeline::Event,
     record::{Above, Kind, Record},
     types::{BlockRange, ChunkState, Lane, LayerRun, Run},
 };
 use crate::device::{DeviceError, Done, Op};
 
-/// Below one of so many units free, it is worth the work.
+/// While clients have at most 1/n of the units left, units that are at least a quarter free are emptied.
 const SHORT: usize = 8;
+/// While clients have at most 1/n of the units left, every hole is reclaimed, and sweeps are faster.
+const URGENT: usize = 32;
+/// An urgent sweep scans this many times as many places in one call, because writes may be waiting for its end.
+const URGENT_SPEEDUP: usize = 16;
 /// Units that are emptied in one sweep over all places.
 const UNITS_AT_ONCE: usize = 1024;
 /// Blocks on their way: a mebibyte of reads beside everything else.
@@ -38,20 +43,26 @@ pub(super) struct Moving {
 }
 
 impl Store {
-    /// Moves blocks out of units that are being emptied, in the next places after this one; looks at `most` of them. A sweep begins
-    /// without `after`, and only when units are short. Returns the last place, or none when there is nothing more to do.
+    /// Sets the number of units that clients do not get. Compaction must begin before clients reach them.
+    pub const fn set_spare_units(&mut self, spare: usize) {
+        self.space.spare = spare;
+    }
+
+    /// Moves blocks out of units that are being emptied, in the next places after this one; takes as long as a scan of `most` full
+    /// places. A sweep begins without `after`, and only when units are short. Returns the last place, or none at the end.
     pub fn compact_some(&mut self, after: Option<ChunkId>, most: usize) -> Option<ChunkId> {
+        let urgent = self.space.is_below(URGENT);
         if after.is_none() {
-            let short = self.space.available() < self.space.total() as usize / SHORT;
-            let chosen = self.packed.choose(if short { UNITS_AT_ONCE } else { 0 });
+            let units = if self.space.is_below(SHORT) { UNITS_AT_ONCE } else { 0 };
+            let chosen = self.packed.choose(units, if urgent { 1 } else { UNIT_BLOCKS / 4 });
             self.balance();
             if chosen == 0 {
                 return None;
             }
         }
-        let (mut last, mut moving) = (after, Vec::new());
-        for _ in 0..most {
-            if self.moving + moving.len() >= MAX_MOVING {
+        let (mut last, mut moving, mut scanned) = (after, Vec::new(), 0);
+        for _ in 0..if urgent { most * URGENT_SPEEDUP } else { most } {
+            if self.moving + moving.len() >= MAX_MOVING || scanned >= most * UNIT_BLOCKS {
                 break;
             }
             let from = last.map_or(Bound::Unbounded, Bound::Excluded);
@@ -64,6 +75,7 @@ impl Store {
             };
             last = Some(*id);
             let layers = entry.stable.layers.iter().flat_map(|layers| &layers.all);
+            scanned += layers.clone().map(|layer| layer.held().len()).sum::<usize>();
             let held = layers.flat_map(|layer| layer.held().iter().map(|held| (layer.number, *held)));
             moving.extend(
                 held.filter(|(_, held)| self.packed.is_leaving(held.unit)).map(|(layer, held)| (*id, layer, held)),

@@ -21,11 +21,8 @@ use super::{
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };
 
-/// Layers of places for each unit of the device: bounds their memory. Blocks need units, zeros over others' data do not.
-const LAYERS_OF_UNIT: usize = 16;
-
-/// While more than one of so many units is free, a large run gets one of its own rather than scattered spots.
-const SPARE: usize = 16;
+/// A large run gets a free unit instead of scattered holes while clients have more than 1/n of the units left.
+const CONTIGUOUS_ABOVE: usize = 16;
 
 /// What a living layer has of a place, whatever it was merged from: equal on copies that are equal.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -138,9 +135,7 @@ impl Store {
     /// takes the promise back when it is applied or given up (L14). Not persisted.
     pub fn reserve_blocks(&mut self, pg: PgId, blocks: usize, keep: usize) -> bool {
         let more = self.packed.units_owed(blocks).saturating_sub(self.space.promised);
-        // Some layers are kept back for what is ordered already.
-        let has_layers = self.layers < (LAYERS_OF_UNIT - 1) * self.space.total() as usize;
-        if !has_layers || (more > 0 && self.space.available() < more + keep) {
+        if more > 0 && self.space.available() < more + keep {
             return false;
         }
         self.packed.promise(pg, blocks);
@@ -264,11 +259,6 @@ impl Store {
         let no_space = ApplyError::NoSpace { device: self.superblock.uuid };
         let layers = self.chunks.get(&record.chunk).and_then(|entry| entry.shown().layers.as_ref());
         let known = |layer| layers.and_then(|layers| layers.find(layer));
-        // Zeros are never refused: a note hides data that has its room already (S24).
-        let is_new = |change: &LayerRun| change.run.data.is_some() && known(change.layer).is_none();
-        if above.runs.iter().any(is_new) && self.layers >= LAYERS_OF_UNIT * self.space.total() as usize {
-            return Err(no_space);
-        }
         let data = above.runs.iter().filter(|change| change.run.data.is_some());
         let spots: Vec<_> = data
             .flat_map(|change| {
@@ -296,7 +286,7 @@ impl Store {
         if missing >= LARGE_BLOCKS && missing == spots.len() && above.runs.len() == 1 {
             let mut stretch = self.packed.take_stretch(missing);
             if stretch.is_empty()
-                && self.space.available() > self.space.total() as usize / SPARE
+                && !self.space.is_below(CONTIGUOUS_ABOVE)
                 && let Some(unit) = self.space.take_spare()
             {
                 self.packed.add(unit);

@@ -52,7 +52,10 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-use pflex_proto::ids::{ChunkId, PgId};
+use pflex_proto::{
+    geometry::{BLOCK_SIZE, CHUNK_SIZE},
+    ids::{ChunkId, PgId},
+};
 use tokio::sync::mpsc;
 
 use self::{
@@ -206,4 +209,13 @@ pub struct Stats {
     pub grouped_changes: u64,
     /// Journal groups that are durable, in all lives since the device was empty (S26).
     pub durable_groups: u64,
+}
+
+impl Stats {
+    /// Bytes that can still be written when `spare` units are kept back. Holes in packed units count: blocks of layers above 0
+    /// use them directly, and compaction turns them into whole units for new chunks.
+    pub fn free_bytes(&self, spare: usize) -> u64 {
+        let (unit, block) = (u64::from(CHUNK_SIZE), u64::from(BLOCK_SIZE));
+        (u64::from(self.units_available) * unit + self.blocks_packed * block).saturating_sub(spare as u64 * unit)
+    }
 }

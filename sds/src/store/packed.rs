@@ -145,13 +145,18 @@ impl Packed {
         whole
     }
 
-    /// Chooses the emptiest units to be emptied, as many as find room in the others; how many. Those of before are not any more.
-    pub(super) fn choose(&mut self, most: usize) -> usize {
+    /// Chooses up to `most` of the emptiest units to be emptied, among those with at least `min_free` free positions, as far as
+    /// the other units have space for their blocks. Replaces the previous choice. Returns how many were chosen.
+    pub(super) fn choose(&mut self, most: usize, min_free: usize) -> usize {
         for (unit, free) in std::mem::take(&mut self.emptying) {
             self.count += free.len();
             self.free.insert(unit, free);
         }
-        let mut units: Vec<_> = self.free.iter().map(|(unit, free)| (free.len(), *unit)).collect();
+        if most == 0 || self.unpromised() < UNIT_BLOCKS {
+            return 0;
+        }
+        let units = self.free.iter().map(|(unit, free)| (free.len(), *unit));
+        let mut units: Vec<_> = units.filter(|(free, _)| *free >= min_free).collect();
         units.sort_unstable_by(|a, b| b.cmp(a));
         let mut room = self.unpromised();
         for (free, unit) in units.into_iter().take(most) {

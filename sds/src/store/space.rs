@@ -27,6 +27,8 @@ const BATCH: u32 = 16;
 #[derive(Debug, Default)]
 pub(super) struct Space {
     total: u32,
+    /// Units that are kept from clients for rebuilds.
+    pub(super) spare: usize,
     /// The last one is taken first; low units go first.
     free: Vec<UnitId>,
     /// Free too, but whether there is space for them is not known. The same order.
@@ -91,6 +93,11 @@ impl Space {
     pub(super) fn available(&self) -> usize {
         let hoped = if self.refused { 0 } else { self.unbacked.len() + self.coming() };
         (self.free.len() + hoped).saturating_sub(self.reserved_count + self.promised)
+    }
+
+    /// Whether clients have at most `1 / divisor` of all units left. The spare units are not theirs.
+    pub(super) fn is_below(&self, divisor: usize) -> bool {
+        self.available() <= self.spare + self.total as usize / divisor
     }
 
     /// Free units that are being backed.

@@ -203,7 +203,8 @@ impl Worker {
         // A row without data goes as well; data without a row is on its way out already.
         let held = rows.into_iter().collect::<BTreeMap<_, _>>();
         let stats = self.store.stats();
-        let need = Need::of(stats.units_total, stats.units_available, self.spare_units() as u32);
+        let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::geometry::CHUNK_SIZE)) as u32;
+        let need = Need::of(stats.units_total, free_units, self.spare_units() as u32);
         let map = std::sync::Arc::clone(&self.map);
         for pg in self.departed.look(now, &map, &held, need) {
             let epoch = map.pgs.get(&pg).map(|config| config.epoch);

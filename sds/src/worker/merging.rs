@@ -86,6 +86,7 @@ impl Worker {
 
     /// Goes on with compaction, or begins it if whole units are short.
     pub(super) fn compact(&mut self) {
+        self.store.set_spare_units(self.spare_units());
         if self.may_tidy() && self.store.stats().layers > 0 {
             self.merging.compacted_to = self.store.compact_some(self.merging.compacted_to, SEEN_PER_TICK);
         }

@@ -65,7 +65,8 @@ impl Worker {
         counters.used_bytes.store((used * unit).saturating_sub(unpacked), Ordering::Relaxed);
         let spare = self.spare_units() as u64;
         counters.room_bytes.store(u64::from(stats.units_total).saturating_sub(spare) * unit, Ordering::Relaxed);
-        counters.free_bytes.store(u64::from(stats.units_available).saturating_sub(spare) * unit, Ordering::Relaxed);
+        let free_bytes = stats.free_bytes(self.spare_units());
+        counters.free_bytes.store(free_bytes, Ordering::Relaxed);
         counters.journal_bytes.store(stats.journal_bytes, Ordering::Relaxed);
         counters.journal_used_bytes.store(stats.journal_used_bytes, Ordering::Relaxed);
         counters.checkpoints.store(stats.checkpoints, Ordering::Relaxed);
@@ -76,7 +77,7 @@ impl Worker {
         // S23: what waits at the gate does not wait for the device.
         counters.waiting.store(self.pending.ids().len() > self.gate.len(), Ordering::Relaxed);
         counters.starved.store(stats.units_refused > 0, Ordering::Relaxed);
-        counters.full.store(stats.units_available as usize <= self.spare_units(), Ordering::Relaxed);
+        counters.full.store(free_bytes < unit, Ordering::Relaxed);
         if let Some(poison) = self.store.poison() {
             counters.poison.get_or_init(|| format!("{poison}: {}", poison.cause));
         }

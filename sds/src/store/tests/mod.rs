@@ -1,5 +1,6 @@
 //! The store's tests: crash simulation, the ordinary cases by name, and refusals at open.
 
+mod capacity;
 mod crash;
 mod format;
 mod layers;
