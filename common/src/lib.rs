@@ -5,13 +5,14 @@
 //! socket), [`mdm`] (the leader-following client), [`map`] (the cluster map and its watch), [`registration`] (how an
 //! SDS or SDC introduces itself), [`host`] (what a process says of its machine), [`histogram`] (how long things took),
 //! [`tls`] (certificates from files), [`certificate`] (whom the cluster's own certificates name), [`busy_poll`] (when a
-//! thread looks again before it sleeps).
+//! thread looks again before it sleeps), [`guards`] (the warnings of all front ends).
 
 pub mod busy_poll;
 pub mod certificate;
 pub mod clock;
 pub mod durable;
 pub mod frames;
+pub mod guards;
 pub mod histogram;
 pub mod host;
 pub mod map;
