@@ -1,11 +1,12 @@
 //! The contract between all processes: ids, sizes, frames, tokens, protobuf types. Nothing here does I/O.
 //!
 //! Reading order: [`ids`], [`geometry`], [`followed`], [`pg`], [`rebuild`], [`codec`], [`frame`], [`data`], [`token`],
-//! [`tree`], [`status`], [`bearer`], [`join_token`], [`reference`](mod@reference), [`roles`], [`pb`].
+//! [`tree`], [`status`], [`dry_run`], [`bearer`], [`join_token`], [`reference`](mod@reference), [`roles`], [`pb`].
 
 pub mod bearer;
 pub mod codec;
 pub mod data;
+pub mod dry_run;
 pub mod followed;
 pub mod frame;
 pub mod geometry;

@@ -17,7 +17,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, backup, convert, membership};
+use super::{Api, backup, convert, dry_run, membership};
 use crate::{
     command::{Body, COMMAND_VERSION, proto},
     raft::group::{GroupStatus, MembershipError, Role, Standing},
@@ -210,6 +210,10 @@ impl Api {
 async fn to_the_end<T: Send + 'static>(
     change: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
+    // Another task would not know that it is a dry run.
+    if dry_run::is_active() {
+        return change.await.map(Response::new);
+    }
     let made = tokio::spawn(change).await;
     made.map_err(|error| status::status(Reason::Internal, error.to_string()))?.map(Response::new)
 }

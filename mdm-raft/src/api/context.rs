@@ -18,8 +18,8 @@ use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Status, service::Interceptor};
 
 use super::{
-    convert::Heard, cuts::Servers, error, gate, guesses::Guesses, map::MapFeed, promotion::Freezes, refusals::Refusals,
-    switch::Switch, witnesses::Witnesses,
+    convert::Heard, cuts::Servers, dry_run, error, gate, guesses::Guesses, map::MapFeed, promotion::Freezes,
+    refusals::Refusals, switch::Switch, witnesses::Witnesses,
 };
 use crate::{
     command::{Answer, Body, Command, FIRST_VERSION, Request},
@@ -197,6 +197,7 @@ impl Api {
         if body.since() > FIRST_VERSION && self.0.group.leader().get().leading {
             self.everyone_applies(body.since()).await?;
         }
+        self.stop_dry_run_at(&body).await?;
         if let Some(note) = self.unnoted_layer_support(&body) {
             Box::pin(self.propose(None, note)).await?;
         }
@@ -232,6 +233,7 @@ impl Api {
     ) -> Result<(Revision, Answer), Status> {
         match request {
             Some(id) if id.client_id != 0 => self.propose(Some(id), body).await,
+            Some(_) | None if dry_run::is_active() => self.propose(None, body).await,
             Some(_) | None => Err(status::status(
                 Reason::Invalid,
                 "the request names no session; open one with Sessions.OpenClient and number the request in it",

@@ -24,7 +24,7 @@ use pflex_proto::{
 use tokio::sync::MutexGuard;
 use tonic::{Request, Status};
 
-use super::{Api, cluster};
+use super::{Api, cluster, dry_run};
 use crate::{
     command::{Body, FIRST_VERSION, LAYERS_VERSION, proto, releases::command_version_of},
     raft::{MdmNode, group::GroupStatus},
@@ -59,9 +59,6 @@ impl Api {
             self.same_node(&group, &request).await?;
             return Ok(done(&group, format!("mdm {id} votes")));
         }
-        if let Some(waiting) = self.bring_up(&group, &request).await? {
-            return Ok(waiting);
-        }
         let mut voters = voters(&group);
         voters.insert(id);
         if voters.len() > MOST_VOTERS {
@@ -69,7 +66,10 @@ impl Api {
                 "mdm {id}: a cluster has at most {MOST_VOTERS} voting MDMs; remove one first"
             )));
         }
-        self.group().change_voters(voters).await.map_err(cluster::membership_error)?;
+        if let Some(waiting) = self.bring_up(&group, &request).await? {
+            return Ok(waiting);
+        }
+        self.change_voters(voters).await?;
         Ok(done(&self.group().status(), format!("mdm {id} votes")))
     }
 
@@ -83,6 +83,7 @@ impl Api {
             return Ok(done(&group, format!("mdm {id} is no member")));
         }
         if !votes(&group, id) {
+            dry_run::stop()?;
             self.group().remove_learners([id].into()).await.map_err(cluster::membership_error)?;
             self.record(&group, None, Some(id), format!("mdm {id} was removed before it voted")).await?;
             return Ok(done(&self.group().status(), format!("mdm {id} is removed")));
@@ -98,7 +99,7 @@ impl Api {
         if id == group.id {
             return Err(self.step_down(&group, &left).await);
         }
-        self.group().change_voters(left).await.map_err(cluster::membership_error)?;
+        self.change_voters(left).await?;
         self.record(&group, None, Some(id), format!("mdm {id} was removed")).await?;
         Ok(done(&self.group().status(), format!("mdm {id} is removed")))
     }
@@ -132,14 +133,15 @@ impl Api {
             stay.remove(&old);
             if stay.is_empty() {
                 let both = [old, id].into();
-                self.group().change_voters(both).await.map_err(cluster::membership_error)?;
+                self.change_voters(both).await?;
                 return Ok(step(&group, format!("mdm {id} votes beside mdm {old}"), 0));
             }
             return Err(self.step_down(&group, &stay).await);
         }
         if goal != voters(&group) {
-            majority_listens(&group, &goal, &format!("replace mdm {old}")).await?;
-            self.group().change_voters(goal).await.map_err(cluster::membership_error)?;
+            // `group` may be from before the new member was added.
+            majority_listens(&self.group().status(), &goal, &format!("replace mdm {old}")).await?;
+            self.change_voters(goal).await?;
             self.record(&group, None, Some(old), format!("mdm {id} took the place of mdm {old}")).await?;
         } else {
             self.keep_out(&group, old).await?;
@@ -152,8 +154,15 @@ impl Api {
         self.leading()?;
         let busy = || status::overloaded("another change of the members is being made", cluster::BUSY_RETRY_MS);
         let one = self.changing().try_lock().map_err(|_| busy())?;
-        self.group().settle().await.map_err(cluster::membership_error)?;
+        if !dry_run::is_active() {
+            self.group().settle().await.map_err(cluster::membership_error)?;
+        }
         Ok(one)
+    }
+
+    async fn change_voters(&self, voters: BTreeSet<MdmId>) -> Result<(), Status> {
+        dry_run::stop()?;
+        self.group().change_voters(voters).await.map_err(cluster::membership_error)
     }
 
     /// Makes the node a learner and waits a little while for it to catch up. None once it has.
@@ -299,6 +308,9 @@ impl Api {
             let Some(node) = group.members.get(&id) else { continue };
             if !listens(&node.raft_address).await {
                 continue;
+            }
+            if let Err(passed) = dry_run::stop() {
+                return passed;
             }
             let mut leader = self.group().leader();
             if let Err(error) = self.group().transfer_leader(id).await {

@@ -14,6 +14,7 @@ pub(crate) mod context;
 pub(crate) mod convert;
 mod cuts;
 mod discovery;
+mod dry_run;
 mod encryption;
 mod error;
 mod gate;
@@ -67,6 +68,7 @@ use pflex_proto::{
 };
 use tonic::service::{Routes, RoutesBuilder, interceptor::InterceptedService};
 
+use dry_run::DryRuns;
 use gate::Gate;
 
 /// Most bytes of a request to a service that takes no lists: names, numbers and a few addresses.
@@ -135,5 +137,6 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     // Behind the gate, too: nothing of this port answers in plain text where TLS is required.
     routes.add_service(Gate::new(health, api.clone()));
     routes.add_service(Gate::new(reflection, api.clone()));
-    Ok(routes.routes())
+    let real = routes.routes();
+    Ok(real.clone().add_service(DryRuns::new(real)))
 }

@@ -19,5 +19,5 @@ pub use config::{ConfigError, JoinFile, MdmConfig, MdmConfigFile, MemberFile};
 pub use found::{FIRST, FoundError, Founding, found};
 pub use readdress::{NewAddress, ReaddressError, Readdressed, readdress};
 pub use recertify::recertify;
-pub use restore::{RestoreError, Restored, restore, restore_from_servers};
+pub use restore::{RestoreError, Restored, check_restore, check_restore_from_servers, restore, restore_from_servers};
 pub use run::{DaemonError, init, run};

@@ -100,6 +100,21 @@ pub struct Restored {
 /// # Errors
 /// See [`RestoreError`]; then there is no store that would start.
 pub fn restore(config: &MdmConfig, path: &Path) -> Result<Restored, RestoreError> {
+    let (restored, revision) = state_of_backup(config, path)?;
+    make_store(config, &restored, revision)
+}
+
+/// The dry run of [`restore`].
+///
+/// # Errors
+/// Those of [`restore`], except for failed writes.
+pub fn check_restore(config: &MdmConfig, path: &Path) -> Result<(), RestoreError> {
+    state_of_backup(config, path)?;
+    Ok(RaftGroup::refuse_existing_store(&config.dir)?)
+}
+
+/// Also returns the revision that the backup was made at.
+fn state_of_backup(config: &MdmConfig, path: &Path) -> Result<(RestoredState, Revision), RestoreError> {
     let file = File::open(path).map_err(|source| RestoreError::Open { path: path.into(), source })?;
     let damaged = |source| RestoreError::Backup { path: path.into(), source };
     let mut reader = BackupReader::new(BufReader::new(file)).map_err(damaged)?;
@@ -117,7 +132,7 @@ pub fn restore(config: &MdmConfig, path: &Path) -> Result<Restored, RestoreError
     }
     let restored = State::restored(rows.into_iter(), wall_seconds(), new_secret()?)
         .map_err(|source| RestoreError::State { path: path.into(), source })?;
-    make_store(config, &restored, Revision(head.revision))
+    Ok((restored, Revision(head.revision)))
 }
 
 /// Makes the member's store without a backup; the servers fill it when they connect.
@@ -127,6 +142,19 @@ pub fn restore(config: &MdmConfig, path: &Path) -> Result<Restored, RestoreError
 /// # Errors
 /// See [`RestoreError`]; then there is no store that would start.
 pub fn restore_from_servers(config: &MdmConfig, certificates: Option<&str>) -> Result<Restored, RestoreError> {
+    make_store(config, &empty_state(config, certificates)?, Revision(0))
+}
+
+/// The dry run of [`restore_from_servers`].
+///
+/// # Errors
+/// Those of [`restore_from_servers`], except for failed writes.
+pub fn check_restore_from_servers(config: &MdmConfig, certificates: Option<&str>) -> Result<(), RestoreError> {
+    empty_state(config, certificates)?;
+    Ok(RaftGroup::refuse_existing_store(&config.dir)?)
+}
+
+fn empty_state(config: &MdmConfig, certificates: Option<&str>) -> Result<RestoredState, RestoreError> {
     let own = certificates.map(cluster_authorities).unwrap_or_default();
     if let Some((found, _)) = own.keys().find(|(cluster, _)| *cluster != config.cluster) {
         return Err(RestoreError::OtherAuthority { found: *found, expected: config.cluster });
@@ -141,9 +169,8 @@ pub fn restore_from_servers(config: &MdmConfig, certificates: Option<&str>) -> R
     });
     // Processes on other hosts are known only by their certificates, so without TLS they need an open cluster.
     let closed = certificates.is_some() || config.addresses.api.parse::<Endpoint>().is_ok_and(|api| api.is_local());
-    let restored = State::without_backup(config.cluster, closed, authorities.collect(), wall_seconds(), new_secret()?)
-        .map_err(RestoreError::Empty)?;
-    make_store(config, &restored, Revision(0))
+    State::without_backup(config.cluster, closed, authorities.collect(), wall_seconds(), new_secret()?)
+        .map_err(RestoreError::Empty)
 }
 
 fn make_store(

@@ -96,6 +96,11 @@ fn pass_on(server: &Server, order: Option<Order>, leader: &mpsc::Sender<LayersRe
                 device.offer(Command::TreesInForce(Arc::clone(&reported)));
             }
         }
+        Some(Order::Data(query)) => {
+            for device in devices.iter().filter(|device| device.own.device.0 == query.device_id) {
+                device.offer(Command::FindData(query, leader.clone()));
+            }
+        }
         // Of a newer release.
         None => {}
     }

@@ -7,7 +7,7 @@ use pflex_common::{clock::MonotonicTime, map::ClusterMap, net::data::Leaving};
 use pflex_proto::{
     data::Hello,
     ids::{DeviceId, Epoch, LogTime, Member, PgId},
-    pb::{BadTokens, CutOrder, LayersReport, TokenUse},
+    pb::{BadTokens, CutOrder, DataQuery, LayersReport, TokenUse},
     pg::PgConfig,
     token::Secret,
 };
@@ -41,6 +41,8 @@ pub(crate) enum Command {
     Scrub(Option<ScrubOrder>),
     /// The leader closes or opens the gate of a cut, and takes the answers there.
     Cut(CutOrder, mpsc::Sender<LayersReport>),
+    /// The leader asks where a volume has data, and takes the answer there.
+    FindData(DataQuery, mpsc::Sender<LayersReport>),
     /// The revision of the trees that each device goes by (L11).
     TreesInForce(Arc<HashMap<u32, u64>>),
     /// The MDM refused a proposal for good.

@@ -9,8 +9,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use pflex_common::map::{ClusterMap, VolumeInfo};
 use pflex_proto::{
     geometry::{BLOCK_SIZE, CHUNK_SIZE, locate},
-    ids::{ByteOffset, ChunkId, LayerId, PgId, Sequence},
-    pb::{CutAnswer, CutOrder, CutStep, LayersReport, layers_report::Report},
+    ids::{ByteOffset, ChunkId, LayerId, PgId, Sequence, VolumeId},
+    pb::{CutAnswer, CutOrder, CutStep, DataAnswer, DataQuery, LayersReport, layers_report::Report},
+    tree::Tree,
 };
 use tokio::sync::mpsc;
 
@@ -119,9 +120,23 @@ impl Worker {
 
     /// S16: the first byte of data that a shrink would cut off in the groups led here, if it may not.
     fn data_in_the_way(&self, volume: &VolumeInfo) -> Option<u64> {
+        self.first_data(volume, volume.layers.cut.filter(|cut| cut.must_be_empty)?.hold_from_byte?)
+    }
+
+    pub(super) fn on_data_query(&self, query: DataQuery, leader: &mpsc::Sender<LayersReport>) {
+        let DataQuery { id, device_id, volume_id, from_byte } = query;
+        let volume = self.heads.map().volumes.get(&VolumeId(volume_id));
+        let data_at_byte = volume.and_then(|volume| self.first_data(volume, from_byte));
+        // If the answer is lost, the leader's query times out.
+        drop(leader.try_send(LayersReport { report: Some(Report::Data(DataAnswer { id, device_id, data_at_byte })) }));
+    }
+
+    /// The first byte of data at or after `from`, in the groups whose primary is here.
+    fn first_data(&self, volume: &VolumeInfo, from: u64) -> Option<u64> {
         let map = self.heads.map();
-        let from = volume.layers.cut.filter(|cut| cut.must_be_empty)?.hold_from_byte?;
-        let view = map.trees.get(&volume.vtree)?.layers.view(volume.layers.head);
+        let head = volume.layers.head;
+        // The map has no tree for a volume that has only ever had one layer.
+        let view = map.trees.get(&volume.vtree).map_or_else(|| Tree::new().view(head), |tree| tree.layers.view(head));
         let (index, offset) = locate(ByteOffset(from));
         let leads = |pg: &PgId| map.pgs.get(pg).is_some_and(|config| config.primary == Some(self.own.device));
         let tail = self.store.places_of_tree(ChunkId { vtree: volume.vtree, layer: LayerId(0), index });

@@ -264,6 +264,7 @@ impl Worker {
                 self.counters.newest_key.store(newest, Ordering::Release);
             }
             Command::Cut(order, leader) => self.on_cut_order(&order, leader),
+            Command::FindData(query, leader) => self.on_data_query(query, &leader),
             Command::TreesInForce(reported) => self.merging.hear(reported),
             Command::Scrub(order) => self.on_scrub_order(order),
             Command::ProposalRejected { pg, expected_epoch } => {

@@ -6,6 +6,7 @@
 //!
 //! **Invariant:** whoever needs both takes the state first, and then the lock of [`Servers`].
 
+mod data_query;
 mod driver;
 mod usage;
 
@@ -26,6 +27,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::data_query::{DataQueries, data_beyond};
 pub(super) use self::driver::run;
 pub use self::usage::VolumeUsage;
 use super::Api;
@@ -59,6 +61,7 @@ struct Known {
     /// Some server has not been told the revisions in `layers` as they are now.
     has_untold_revisions: bool,
     census: HashMap<DeviceId, pb::DeviceCensus>,
+    data_queries: DataQueries,
     /// The processes that have shown that they know layers.
     supporters: BTreeMap<Component, ProcessId>,
 }
@@ -189,7 +192,8 @@ impl Known {
             Some(Report::Census(census)) if is_own(census.device_id) => {
                 self.census.insert(DeviceId(census.device_id), census);
             }
-            Some(Report::Hello(_) | Report::Layers(_) | Report::Census(_)) | None => {}
+            Some(Report::Data(answer)) if is_own(answer.device_id) => self.data_queries.receive(&answer),
+            Some(Report::Hello(_) | Report::Layers(_) | Report::Census(_) | Report::Data(_)) | None => {}
         }
     }
 
@@ -201,10 +205,7 @@ impl Known {
             (CutStep::Close, Some(device), _) => Heard::Closed(device),
             (CutStep::Open, Some(device), _) => Heard::Opened(device, answer.unbroken),
             (CutStep::Settle, Some(device), None) => Heard::Settled(device),
-            (CutStep::Settle, Some(_), Some(at)) => {
-                let why = format!("it has data beyond the new size, at byte {at}; trim that, or give --discard-data");
-                return self.cuts.give_up(id, why);
-            }
+            (CutStep::Settle, Some(_), Some(at)) => return self.cuts.give_up(id, data_beyond(at)),
             (CutStep::Unspecified, ..) | (_, None, _) => return,
         };
         // From here, not from the driver: applications wait between *closed* and *open*.

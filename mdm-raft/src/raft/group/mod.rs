@@ -126,6 +126,14 @@ impl Group {
         restore::make_store(dir, identity, node, &restored.state, beginning)
     }
 
+    /// Refuses a directory as [`restore_store`](Self::restore_store) does, without writing to it.
+    ///
+    /// # Errors
+    /// When `dir` holds a store.
+    pub fn refuse_existing_store(dir: &Path) -> Result<(), StoreError> {
+        open::refuse_existing(dir)
+    }
+
     /// Opens the store in `dir`, replays what the state lacks, and takes part in the group.
     ///
     /// # Errors

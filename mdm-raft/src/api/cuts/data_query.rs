@@ -1,0 +1,79 @@
+//! Asks the primaries of a volume whether it has data beyond an offset. The dry run of a shrink needs this; the real shrink learns
+//! it during its cut.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
+
+use pflex_proto::{
+    ids::DeviceId,
+    pb::{DataAnswer, DataQuery, EntityKind, layers_order::Order},
+    status::{self, Reason},
+};
+use tokio::{sync::oneshot, time::Instant};
+use tonic::Status;
+
+use crate::api::{Api, error};
+
+/// For all answers. Servers of release 0.3.0 never answer.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Queries in flight, by id. Those that timed out are removed when the next one is added.
+#[derive(Debug, Default)]
+pub(super) struct DataQueries(HashMap<(u64, DeviceId), oneshot::Sender<Option<u64>>>);
+
+impl DataQueries {
+    fn add(&mut self, id: u64, device: DeviceId) -> oneshot::Receiver<Option<u64>> {
+        let (sender, receiver) = oneshot::channel();
+        self.0.insert((id, device), sender);
+        receiver
+    }
+
+    pub(super) fn receive(&mut self, answer: &DataAnswer) {
+        if let Some(sender) = self.0.remove(&(answer.id, DeviceId(answer.device_id))) {
+            // The request may have timed out.
+            let _ = sender.send(answer.data_at_byte);
+        }
+    }
+}
+
+impl Api {
+    /// Refuses as a shrink of the volume to `from_byte` would; UNIMPLEMENTED if a server does not answer.
+    pub(in crate::api) async fn refuse_data_beyond(&self, name: &str, from_byte: u64) -> Result<(), Status> {
+        let (id, deadline) = (rand::random(), Instant::now() + TIMEOUT);
+        let sent = self.look(|state| {
+            let volume = state.volume_by_name(&state.resolve(EntityKind::Volume, name))?;
+            let primaries: BTreeSet<_> = state.pgs_of(volume.pool).filter_map(|pg| pg.config.primary).collect();
+            let mut known = self.servers().known();
+            known.data_queries.0.retain(|_, sender| !sender.is_closed());
+            let answers = primaries.into_iter().filter_map(|device| state.device(device)).map(|device| {
+                let query = DataQuery { id, device_id: device.id.get(), volume_id: volume.id.get(), from_byte };
+                known.tell(device.sds, Order::Data(query));
+                (device.id, known.data_queries.add(id, device.id))
+            });
+            Some(answers.collect::<Vec<_>>())
+        });
+        let mut silent = None;
+        for (device, answer) in sent.ok_or_else(|| error::not_found("volume", name))? {
+            match tokio::time::timeout_at(deadline, answer).await {
+                Ok(Ok(None)) => {}
+                Ok(Ok(Some(at))) => {
+                    return Err(status::status(Reason::Precondition, format!("volume {name}: {}", data_beyond(at))));
+                }
+                Ok(Err(_)) | Err(_) => silent = Some(device),
+            }
+        }
+        silent.map_or(Ok(()), |device| {
+            Err(Status::unimplemented(format!(
+                "device {device} did not report whether there is data beyond the new size; its server is down or runs an \
+                 older release"
+            )))
+        })
+    }
+}
+
+/// Why a shrink is refused.
+pub(super) fn data_beyond(at: u64) -> String {
+    format!("it has data beyond the new size, at byte {at}; trim that, or give --discard-data")
+}
