@@ -1,7 +1,8 @@
-//! The key of the clients: it wraps the keys of encrypted volumes, and no server ever sees it.
+//! The keys of the clients: they wrap the keys of encrypted volumes, and no server ever sees them.
 //!
-//! A file of 64 hexadecimal digits that only its owner can read, the same on every host that uses the volumes. Each volume has
-//! a key of its own, which the cluster keeps in wrapped form: nonce (12 bytes), the key under AES-256-GCM, tag (16 bytes).
+//! A key file has one key of 64 hexadecimal digits on each line, and only its owner can read it. The first key wraps new volume
+//! keys; all of them unwrap. Each volume has a key of its own, which the cluster keeps in wrapped form: nonce (12 bytes), the key
+//! under AES-256-GCM, tag (16 bytes).
 
 use std::{
     fmt, fs, io,
@@ -11,12 +12,19 @@ use std::{
 
 use ring::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
+    hmac,
     rand::{SecureRandom as _, SystemRandom},
 };
 use zeroize::Zeroizing;
 
 /// Two keys of AES-256, as XTS takes them.
 pub const VOLUME_KEY_BYTES: usize = 64;
+/// Keys in one file. Every health report of a client carries their fingerprints.
+pub const MAX_KEYS: usize = 32;
+/// Part of the refusal of a client that has no key file.
+pub const NO_KEY: &str = "this client has no key";
+/// Part of the refusal of a client that lacks the right key.
+const WRONG_KEY: &str = "key was wrapped with another key";
 const CLIENT_KEY_BYTES: usize = 32;
 /// What the wrapped bytes are for: nothing else that this key may ever seal is taken for a volume's key.
 const PURPOSE: &[u8] = b"pflex volume key 1";
@@ -44,30 +52,38 @@ pub enum KeyError {
         mode: u32,
     },
     /// It is something else.
-    #[error("{path} is no key: one has 64 hexadecimal digits, as `openssl rand -hex 32` makes them")]
+    #[error("{path}, line {line}, is no key: one has 64 hexadecimal digits, as `openssl rand -hex 32` makes them")]
     Malformed {
         /// Which.
         path: PathBuf,
+        /// The first wrong line, from 1.
+        line: usize,
+    },
+    /// It has more than [`MAX_KEYS`] keys.
+    #[error("{path} has more than {MAX_KEYS} keys; remove those that no volume uses")]
+    TooMany {
+        /// The key file.
+        path: PathBuf,
     },
     /// The volume was encrypted with another one.
-    #[error("the volume's key was wrapped with another key than this one")]
+    #[error("the volume's {WRONG_KEY}")]
     Another,
     /// The system has no random numbers.
     #[error("no random numbers can be had")]
     Random,
 }
 
-/// See the module.
-pub struct ClientKey(LessSafeKey);
-
-impl fmt::Debug for ClientKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClientKey { .. }")
-    }
+/// Whether the text of an NBD refusal says that the client lacks the volume's key. Release 0.3.0 uses the same words.
+pub fn is_key_refusal(text: &str) -> bool {
+    text.contains(NO_KEY) || text.contains(WRONG_KEY)
 }
 
-impl ClientKey {
-    /// Reads the file.
+/// The keys of a key file, in its order.
+#[derive(Debug, Default)]
+pub struct KeyRing(Vec<ClientKey>);
+
+impl KeyRing {
+    /// Reads a key file. Empty lines and comments from `#` on are skipped; at least one key must remain.
     ///
     /// # Errors
     /// See [`KeyError`].
@@ -78,7 +94,65 @@ impl ClientKey {
         if mode & 0o077 != 0 {
             return Err(KeyError::Mode { path: path.to_owned(), mode });
         }
-        Self::parse(text.trim()).ok_or_else(|| KeyError::Malformed { path: path.to_owned() })
+        let malformed = |line| KeyError::Malformed { path: path.to_owned(), line };
+        let mut keys = Vec::new();
+        for (number, line) in (1..).zip(text.lines()) {
+            // Files that were concatenated may have a byte order mark on any line.
+            let digits = line.split('#').next().unwrap_or_default().trim_start_matches('\u{feff}').trim();
+            if !digits.is_empty() {
+                keys.push(ClientKey::parse(digits).ok_or_else(|| malformed(number))?);
+            }
+        }
+        match keys.len() {
+            0 => Err(malformed(1)),
+            1..=MAX_KEYS => Ok(Self(keys)),
+            _ => Err(KeyError::TooMany { path: path.to_owned() }),
+        }
+    }
+
+    /// Adds the keys of another file behind these.
+    pub fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// The key that wraps new volume keys; none only in the default, empty ring.
+    pub fn first(&self) -> Option<&ClientKey> {
+        self.0.first()
+    }
+
+    /// The key of a volume, by whichever key wrapped it.
+    ///
+    /// # Errors
+    /// When none of these keys did.
+    pub fn unwrap(&self, wrapped: &[u8]) -> Result<VolumeKey, KeyError> {
+        self.0.iter().find_map(|key| key.unwrap(wrapped).ok()).ok_or(KeyError::Another)
+    }
+
+    /// The [`ClientKey::fingerprint`] of each key.
+    pub fn fingerprints(&self) -> Vec<u64> {
+        self.0.iter().map(ClientKey::fingerprint).collect()
+    }
+}
+
+/// One wrapping key.
+pub struct ClientKey {
+    key: LessSafeKey,
+    fingerprint: u64,
+}
+
+impl fmt::Debug for ClientKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClientKey { .. }")
+    }
+}
+
+impl ClientKey {
+    /// The first key of a key file.
+    ///
+    /// # Errors
+    /// See [`KeyError`].
+    pub fn load(path: &Path) -> Result<Self, KeyError> {
+        KeyRing::load(path).map(|mut ring| ring.0.swap_remove(0))
     }
 
     fn parse(digits: &str) -> Option<Self> {
@@ -89,7 +163,14 @@ impl ClientKey {
         for (byte, at) in key.iter_mut().zip((0..).step_by(2)) {
             *byte = u8::from_str_radix(&digits[at..at + 2], 16).ok()?;
         }
-        Some(Self(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*key).ok()?)))
+        let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &*key), b"pflex key fingerprint 1");
+        let fingerprint = u64::from_be_bytes(*digest.as_ref().first_chunk()?);
+        Some(Self { key: LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*key).ok()?), fingerprint })
+    }
+
+    /// Tells keys apart without revealing them.
+    pub const fn fingerprint(&self) -> u64 {
+        self.fingerprint
     }
 
     /// A new volume's key, wrapped for the cluster.
@@ -97,12 +178,20 @@ impl ClientKey {
     /// # Errors
     /// When the system has no random numbers.
     pub fn new_volume_key(&self) -> Result<Vec<u8>, KeyError> {
-        let (random, mut nonce) = (SystemRandom::new(), [0; NONCE_LEN]);
-        let mut key = Zeroizing::new(vec![0; VOLUME_KEY_BYTES]);
-        random.fill(&mut nonce).map_err(|_| KeyError::Random)?;
-        random.fill(&mut key).map_err(|_| KeyError::Random)?;
+        let mut key = Zeroizing::new([0; VOLUME_KEY_BYTES]);
+        SystemRandom::new().fill(&mut *key).map_err(|_| KeyError::Random)?;
+        self.wrap(&key)
+    }
+
+    /// A volume's key, wrapped for the cluster.
+    ///
+    /// # Errors
+    /// When the system has no random numbers.
+    pub fn wrap(&self, key: &VolumeKey) -> Result<Vec<u8>, KeyError> {
+        let (mut key, mut nonce) = (Zeroizing::new(key.to_vec()), [0; NONCE_LEN]);
+        SystemRandom::new().fill(&mut nonce).map_err(|_| KeyError::Random)?;
         let (nonce_of, aad) = (Nonce::assume_unique_for_key(nonce), Aad::from(PURPOSE));
-        let tag = self.0.seal_in_place_separate_tag(nonce_of, aad, &mut key).map_err(|_| KeyError::Random)?;
+        let tag = self.key.seal_in_place_separate_tag(nonce_of, aad, &mut key).map_err(|_| KeyError::Random)?;
         Ok([nonce.as_slice(), &key, tag.as_ref()].concat())
     }
 
@@ -114,7 +203,7 @@ impl ClientKey {
         let (nonce, sealed) = wrapped.split_first_chunk::<NONCE_LEN>().ok_or(KeyError::Another)?;
         let mut sealed = Zeroizing::new(sealed.to_vec());
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let opened = self.0.open_in_place(nonce, Aad::from(PURPOSE), &mut sealed).map_err(|_| KeyError::Another)?;
+        let opened = self.key.open_in_place(nonce, Aad::from(PURPOSE), &mut sealed).map_err(|_| KeyError::Another)?;
         <[u8; VOLUME_KEY_BYTES]>::try_from(&*opened).map(Zeroizing::new).map_err(|_| KeyError::Another)
     }
 }
@@ -141,6 +230,27 @@ mod tests {
             assert!(key('a').unwrap(&damaged).is_err(), "byte {at} changed unseen");
             assert!(key('a').unwrap(&wrapped[..at]).is_err());
         }
+    }
+
+    fn load(bytes: impl AsRef<[u8]>) -> Result<KeyRing, KeyError> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), bytes).unwrap();
+        KeyRing::load(file.path())
+    }
+
+    #[test]
+    fn every_key_of_a_file_unwraps_and_the_first_one_wraps() {
+        let (a, b) = ("a".repeat(64), "b".repeat(64));
+        let ring = load(format!("# since March\n{b}\n\n{a} # retired\n")).unwrap();
+        assert_eq!(ring.fingerprints(), [key('b').fingerprint(), key('a').fingerprint()]);
+        assert_ne!(key('a').fingerprint(), key('b').fingerprint());
+        let old = key('a').new_volume_key().unwrap();
+        let new = ring.first().unwrap().wrap(&ring.unwrap(&old).unwrap()).unwrap();
+        assert_eq!(*key('b').unwrap(&new).unwrap(), *key('a').unwrap(&old).unwrap());
+        assert!(key('a').unwrap(&new).is_err());
+        assert!(is_key_refusal(&ring.unwrap(&key('c').new_volume_key().unwrap()).unwrap_err().to_string()));
+        assert!(matches!(load(format!("{a}\n{a}{b}\n")), Err(KeyError::Malformed { line: 2, .. })));
+        assert!(matches!(load(format!("{a}\n").repeat(MAX_KEYS + 1)), Err(KeyError::TooMany { .. })));
     }
 
     #[test]

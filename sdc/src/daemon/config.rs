@@ -32,7 +32,7 @@ pub struct ConfigFile {
     /// does not mention it, because those of earlier releases must go on working.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub nbd_require_tls: bool,
-    /// A file with the key of the clients, which wraps the keys of encrypted volumes. Without it those are not served.
+    /// A file with the keys of the clients, which wrap the keys of encrypted volumes. Without it those are not served.
     #[serde(default)]
     pub volume_key_file: Option<PathBuf>,
     /// Whether the TCP port serves only clients of the user who runs this process, and root, on its own host.

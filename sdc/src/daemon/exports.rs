@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use pflex_common::map::{Access, ClusterMap, Limits, VolumeInfo, Watcher};
 use pflex_common::shutdown::Shutdown;
-use pflex_common::volume_key::ClientKey;
 use pflex_proto::ids::{SdcId, VolumeEpoch, VolumeId};
 use pflex_proto::reference;
 use pflex_proto::token::TokenMode;
@@ -16,6 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
+use super::keys::Keys;
 use crate::block::{Export, ExportInfo, ExportSummary, Exports, MINIMUM_BLOCK_SIZE, OpenError};
 use crate::cipher::{SECTOR, VolumeCipher};
 use crate::engine::metered::{MeteredBackend, Usage};
@@ -50,7 +50,7 @@ pub struct MappedVolumes {
     followed: Mutex<ClusterMap>,
     changes: watch::Sender<u64>,
     /// Unwraps the keys of encrypted volumes.
-    key: Option<ClientKey>,
+    keys: Keys,
 }
 
 /// Follows the map until `shutdown`.
@@ -69,7 +69,7 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
 
 impl MappedVolumes {
     /// No volumes yet.
-    pub fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, key: Option<ClientKey>) -> Self {
+    pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, keys: Keys) -> Self {
         Self {
             engine,
             keeper,
@@ -77,7 +77,7 @@ impl MappedVolumes {
             volumes: RwLock::default(),
             followed: Mutex::default(),
             changes: watch::Sender::new(0),
-            key,
+            keys,
         }
     }
 
@@ -192,6 +192,17 @@ impl MappedVolumes {
         volumes.values().map(|one| (one.spec.id, (Arc::clone(&one.usage), one.info.read_only))).collect()
     }
 
+    pub(super) const fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// The encrypted volumes that no key of this client opens, each with cause and remedy.
+    pub(super) fn locked(&self) -> BTreeMap<VolumeId, String> {
+        let volumes = self.read();
+        let encrypted = volumes.values().filter(|one| !one.wrapped_key.is_empty());
+        encrypted.filter_map(|one| Some((one.spec.id, self.keys.unwrap(&one.wrapped_key).err()?))).collect()
+    }
+
     /// The volume that a name speaks of.
     fn find(&self, name: &str) -> Option<Mapped> {
         let volumes = self.read();
@@ -219,17 +230,16 @@ impl MappedVolumes {
     }
 
     /// What an encrypted volume is read and written with.
-    fn cipher(&self, mapped: &Mapped) -> Result<Option<VolumeCipher>, OpenError> {
+    async fn cipher(&self, mapped: &Mapped) -> Result<Option<VolumeCipher>, OpenError> {
         if mapped.wrapped_key.is_empty() {
             return Ok(None);
         }
+        if self.keys.unwrap(&mapped.wrapped_key).is_err() {
+            // The key may have been added a moment ago.
+            self.keys.reload().await;
+        }
         let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
-        let key = self.key.as_ref().ok_or_else(|| {
-            refused(
-                "it is encrypted, and this client has no key: set `volume_key_file` in its configuration".to_owned(),
-            )
-        })?;
-        let key = key.unwrap(&mapped.wrapped_key).map_err(|error| refused(error.to_string()))?;
+        let key = self.keys.unwrap(&mapped.wrapped_key).map_err(refused)?;
         Ok(Some(VolumeCipher::new(&key)))
     }
 
@@ -260,7 +270,7 @@ impl Exports for MappedVolumes {
             }
         };
         let mapped = tokio::time::timeout(NAME_GRACE, found).await.map_err(|_elapsed| self.not_exported(name))?;
-        let cipher = self.cipher(&mapped)?;
+        let cipher = self.cipher(&mapped).await?;
         let auth = self.keeper.auth(mapped.spec.id);
         let (id, volume) = (mapped.spec.id, self.engine.volume(mapped.spec, &auth));
         if mapped.ended.is_cancelled() {

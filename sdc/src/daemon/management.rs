@@ -120,7 +120,7 @@ impl Management {
         })
     }
 
-    fn volume(&self, volume: &Volume, usage: Option<&(Arc<Usage>, bool)>) -> VolumeStats {
+    fn volume(&self, volume: &Volume, (usage, read_only): &(Arc<Usage>, bool)) -> VolumeStats {
         let (spec, statistics) = (volume.spec(), volume.statistics());
         let counters @ [reads, writes, read_bytes, written_bytes] = statistics.counters();
         let [reads_per_second, writes_per_second, read_bytes_per_second, written_bytes_per_second] =
@@ -142,7 +142,6 @@ impl Management {
             written_bytes_per_second,
             ..Default::default()
         };
-        let Some((usage, read_only)) = usage else { return stats };
         let (throttle, limits) = (&usage.throttle, usage.throttle.limits());
         VolumeStats {
             latencies: vec![
@@ -171,9 +170,17 @@ fn latency(of: &str, histogram: &Histogram) -> Latency {
 #[tonic::async_trait]
 impl SdcManagement for Management {
     async fn stats(&self, _request: Request<SdcStatsRequest>) -> Result<Response<SdcStats>, Status> {
-        let usage = self.volumes.usage();
-        let volumes = self.volumes.engine().volumes();
-        let volumes = volumes.iter().map(|volume| self.volume(volume, usage.get(&volume.id()))).collect();
+        if !self.volumes.locked().is_empty() {
+            // `volume map --wait` fails on a key error, so a key that was added a moment ago must count.
+            self.volumes.keys().reload().await;
+        }
+        let (usage, mut locked) = (self.volumes.usage(), self.volumes.locked());
+        // The engine has a new volume before it is exported, and so before its key is checked.
+        let exported = |volume: &Arc<Volume>| {
+            let key_error = locked.remove(&volume.id()).unwrap_or_default();
+            Some(VolumeStats { key_error, ..self.volume(volume, usage.get(&volume.id())?) })
+        };
+        let volumes = self.volumes.engine().volumes().iter().filter_map(exported).collect();
         let uptime_ms = self.started.elapsed().as_millis() as u64;
         let connections = self.nbd.connections() as u64;
         let resumed = self.resumed.load(Ordering::Relaxed);

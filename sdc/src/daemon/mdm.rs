@@ -1,5 +1,6 @@
 //! What an SDC says to the MDM: registration, tokens, health.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,6 +44,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Volumes with waiting IO in one report. The report stays small, so that it passes a link that drops large packets.
 const MAX_WAITING: usize = 4;
+/// Volumes without a key that one report names.
+const MAX_LOCKED: usize = 64;
 
 /// The addresses this process listens on, with the ports it really got.
 #[derive(Clone, Debug)]
@@ -301,6 +304,7 @@ impl Reporting {
         let mut next = Duration::ZERO;
         // Only what a leader asked for: who promises more than it then does is taken for silent.
         let mut promised_ms = 0;
+        let mut locked = BTreeMap::new();
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -308,6 +312,10 @@ impl Reporting {
                 Ok(()) = self.missing.changed() => {}
             }
             let missing = self.missing.borrow_and_update().clone();
+            let before = std::mem::replace(&mut locked, self.volumes.locked());
+            for (volume, why) in locked.iter().filter(|(volume, _)| !before.contains_key(volume)) {
+                warn!(%volume, "cannot open a mapped volume: {why}");
+            }
             let report = HealthReport {
                 kind: ComponentKind::Sdc.into(),
                 id: self.identity.sdc.0,
@@ -321,6 +329,12 @@ impl Reporting {
                 map_revision: self.map.borrow().as_ref().map(|map| map.revision.0),
                 waiting: waiting(&self.volumes),
                 disk: None,
+                volume_keys: Some(pb::VolumeKeyReport {
+                    fingerprints: self.volumes.keys().fingerprints(),
+                    locked: locked.len() as u32,
+                    locked_volume_ids: locked.keys().take(MAX_LOCKED).map(|volume| volume.0).collect(),
+                    why: locked.values().next().cloned().unwrap_or_default(),
+                }),
             };
             let call = |connection| {
                 // When it is sent: it may wait for a leader before.

@@ -12,6 +12,7 @@ mod config;
 mod data_plane;
 mod exports;
 mod kept;
+mod keys;
 mod management;
 mod mdm;
 mod rates;

@@ -13,7 +13,6 @@ use pflex_common::registration::Takeover;
 use pflex_common::shutdown::Shutdown;
 use pflex_common::telemetry;
 use pflex_common::tls::{self, Clients};
-use pflex_common::volume_key::ClientKey;
 use pflex_proto::ids::{ProcessId, SdcId};
 use pflex_proto::pb::ComponentKind;
 use tokio::net::{TcpListener, UnixListener};
@@ -23,6 +22,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tracing::{info, warn};
 
 use super::data_plane::DataPlane;
+use super::keys::Keys;
 use super::mdm::{self, Addresses};
 use super::state::State;
 use super::{Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError, exports, kept, management, rates, reach};
@@ -49,7 +49,7 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
     if config.serves_other_hosts_in_plain_text() {
         warn!(address = %config.nbd.listen, "NBD has no TLS: whoever reaches it can use the volumes; set `nbd_tls`");
     }
-    let key = config.volume_key_file.as_deref().map(ClientKey::load).transpose()?;
+    let keys = Keys::load(config.volume_key_file.clone())?;
     let data = match &embedding {
         Some(embedding) => DataPlane::borrowed(embedding.data.clone()),
         None => DataPlane::start(config.data_threads)?,
@@ -77,7 +77,7 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
     }
     let keeper = Arc::new(TokenKeeper::default());
     let engine = engine(&config, identity, &data);
-    let volumes = Arc::new(MappedVolumes::new(engine, Arc::clone(&keeper), identity.sdc, key));
+    let volumes = Arc::new(MappedVolumes::new(engine, Arc::clone(&keeper), identity.sdc, keys.clone()));
     if let Some(kept) = &kept {
         kept.tokens().for_each(|token| keeper.resume(token));
     }
@@ -100,6 +100,7 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
     };
     let Tasks { generations, missing, mut others } = follower.start(&data, &shutdown, &idle);
     others.push(management_task);
+    others.push(tokio::spawn(keys.follow(shutdown.clone())));
 
     let server = nbd_server(&config, certificates, Arc::clone(&volumes));
     let rates = rates::Rates::default();
