@@ -1,0 +1,38 @@
+//! A decimal number with a unit, in exact integer arithmetic: `1.1GB` is 1,100,000,000 bytes and not one more.
+
+/// A number and the letters that follow it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Term<'a> {
+    /// As typed.
+    pub(super) number: &'a str,
+    /// As typed; empty for a bare number.
+    pub(super) unit: &'a str,
+    /// The number is `digits / scale`.
+    digits: u128,
+    scale: u128,
+}
+
+impl<'a> Term<'a> {
+    /// The term at the start of `text`, and the rest of the text.
+    pub(super) fn split(text: &'a str) -> Option<(Self, &'a str)> {
+        let (number, rest) = split_while(text.trim_start(), |c| c.is_ascii_digit() || c == '.');
+        let (unit, rest) = split_while(rest.trim_start(), char::is_alphabetic);
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits = format!("{whole}{fraction}").parse().ok()?;
+        let scale = 10u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+        Some((Self { number, unit, digits, scale }, rest.trim_start()))
+    }
+
+    pub(super) fn is_whole(self) -> bool {
+        self.digits.is_multiple_of(self.scale)
+    }
+
+    /// The number times `factor`, rounded up.
+    pub(super) fn times(self, factor: u64) -> Option<u128> {
+        Some(self.digits.checked_mul(factor.into())?.div_ceil(self.scale))
+    }
+}
+
+fn split_while(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
+}
