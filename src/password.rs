@@ -1,11 +1,20 @@
 //! Passwords from people: typed at a terminal that does not show them, or a line of stdin. Never an argument, which every
 //! user of the host could read.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
+use std::{
+    io::{self, BufRead, IsTerminal as _, Read as _, Write as _},
+    sync::{Mutex, PoisonError},
+};
 
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use crate::error::{Exit, Failure};
+use crate::{
+    error::{Exit, Failure},
+    text_file::decode,
+};
+
+/// A disk that is redirected by mistake is not read to its end.
+const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// How a password is given.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
@@ -35,9 +44,43 @@ impl PasswordArgs {
 }
 
 fn line() -> Result<String, Failure> {
-    let mut line = String::new();
-    io::stdin().lock().read_line(&mut line).map_err(|error| Failure::io("read the password", error))?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    /// `user passwd` reads two lines, and only the first has a byte-order mark.
+    static LINES: Mutex<Lines> = Mutex::new(Lines { utf16_mark: None });
+    LINES.lock().unwrap_or_else(PoisonError::into_inner).next(&mut io::stdin().lock())
+}
+
+/// Splits UTF-8 or UTF-16 into lines. It never reads ahead, because the writer may keep the pipe open.
+#[derive(Default)]
+struct Lines {
+    utf16_mark: Option<[u8; 2]>,
+}
+
+impl Lines {
+    /// Spaces are part of a password; the byte-order mark and the line end are not.
+    fn next(&mut self, input: &mut impl BufRead) -> Result<String, Failure> {
+        let bytes = self.next_bytes(input).map_err(|error| Failure::io("read the password", error))?;
+        let text = decode(&bytes).map_err(|why| Failure::new(Exit::Usage, format!("read the password: {why}")))?;
+        Ok(text.trim_end_matches('\n').to_owned())
+    }
+
+    fn next_bytes(&mut self, input: &mut impl BufRead) -> io::Result<Vec<u8>> {
+        self.utf16_mark = self.utf16_mark.or(match input.fill_buf()? {
+            [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => Some([0xff, 0xfe]),
+            [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => Some([0xfe, 0xff]),
+            _ => None,
+        });
+        let (mut line, line_feed): (_, &[u8]) = match self.utf16_mark {
+            Some(mark @ [0xff, _]) => (mark.to_vec(), b"\n\0"),
+            Some(mark) => (mark.to_vec(), b"\0\n"),
+            None => (Vec::new(), b"\n"),
+        };
+        while !line.ends_with(line_feed) && input.take(line_feed.len() as u64).read_to_end(&mut line)? > 0 {
+            if line.len() > MAX_LINE_BYTES {
+                return Err(io::Error::other("the line is longer than 64 KiB"));
+            }
+        }
+        Ok(line)
+    }
 }
 
 fn typed(prompt: &str) -> Result<String, Failure> {
@@ -58,4 +101,28 @@ fn typed(prompt: &str) -> Result<String, Failure> {
     tcsetattr(&stdin, OptionalActions::Flush, &shown).map_err(terminal)?;
     eprintln!();
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_common::text_file::encodings;
+
+    use super::*;
+
+    #[test]
+    fn passwords_are_read_as_editors_save_them() {
+        let first_line = |bytes: &Vec<u8>| Lines::default().next(&mut bytes.as_slice()).unwrap();
+        assert_eq!(encodings(" größe \n").iter().map(first_line).collect::<Vec<_>>(), [" größe "; 9]);
+    }
+
+    #[test]
+    fn the_second_line_has_the_encoding_of_the_first() {
+        let two_lines = |bytes: &Vec<u8>| {
+            let (mut lines, mut input) = (Lines::default(), bytes.as_slice());
+            [lines.next(&mut input).unwrap(), lines.next(&mut input).unwrap()]
+        };
+        // U+4E0A has a byte that looks like a line feed. The first six encodings end lines with LF or CRLF.
+        let read: Vec<_> = encodings("old\n上海\n")[..6].iter().map(two_lines).collect();
+        assert_eq!(read, [["old", "上海"]; 6]);
+    }
 }

@@ -63,7 +63,8 @@ impl Target {
     /// The PEM file of the cluster's CA; empty if no directory is configured.
     pub(crate) fn cluster_ca(&self) -> Result<Vec<u8>, Failure> {
         let Some(path) = self.tls_dir().map(|(_, dir)| dir.join(AUTHORITY)) else { return Ok(Vec::new()) };
-        std::fs::read(&path).map_err(|error| Failure::io(format!("read {}", path.display()), error))
+        let pem = pflex_common::text_file::read_pem(&path).map(|pem| pem.to_vec());
+        pem.map_err(|error| Failure::io(format!("read {}", path.display()), error))
     }
 
     /// What names the directory with the CA certificate, and that directory.

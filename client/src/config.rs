@@ -2,21 +2,14 @@
 //!
 //! The daemon's overrides by environment variables do not apply: the environment is the application's.
 
-use std::{
-    fs::File,
-    io::{self, Read as _},
-    path::Path,
-};
+use std::path::Path;
 
-use pflex_common::net::data::DataPlane;
+use pflex_common::{input::config_value, net::data::DataPlane, text_file};
 use pflex_credentials::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};
 use pflex_sdc::daemon::{ConfigFile, SdcConfig};
 use toml::{Table, Value};
 
 use crate::Error;
-
-/// Far more than any configuration has. A disk that is named by mistake is not read to its end.
-const MAX_BYTES: u64 = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Config {
@@ -28,8 +21,7 @@ pub(crate) struct Config {
 impl Config {
     pub(crate) fn read(path: &Path) -> Result<Self, Error> {
         let what = format!("configuration {}", path.display());
-        let text = File::open(path).and_then(|file| io::read_to_string(file.take(MAX_BYTES)));
-        let text = text.map_err(|error| Error::io(&format!("read {what}"), &error))?;
+        let text = text_file::read(path).map_err(|error| Error::io(&format!("read {what}"), &error))?;
         Self::parse(&text).map_err(|why| Error::invalid(format!("{what}: {}", why.trim().replace('\n', " "))))
     }
 
@@ -43,6 +35,11 @@ impl Config {
             return Err("`name` is missing; each application needs an SDC name of its own".to_owned());
         }
         table.remove("pid_file");
+        for (key, value) in &mut table {
+            if let Some(number) = value.as_str().and_then(|text| config_value(key, text)) {
+                *value = Value::Integer(number);
+            }
+        }
         let trust_loopback = table.remove(TRUST_LOOPBACK).map(|value| value.as_bool());
         let trust_loopback =
             trust_loopback.map(|flag| flag.ok_or(format!("`{TRUST_LOOPBACK}` must be true or false"))).transpose()?;
@@ -80,6 +77,17 @@ mod tests {
         let config = Config::parse(&text).unwrap().sdc;
         assert_eq!(config.control.listen.to_string(), "host:0");
         assert_eq!(config.management.listen.to_string(), "host:9004");
+    }
+
+    #[test]
+    fn the_file_is_read_as_the_daemon_reads_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let deadline = |bytes: &Vec<u8>| {
+            std::fs::write(file.path(), bytes).unwrap();
+            Config::read(file.path()).unwrap().sdc.io_deadline.as_secs()
+        };
+        let files = text_file::encodings(&format!("{LEAST}io_deadline_s = '1m30s'\n"));
+        assert_eq!(files.iter().map(deadline).collect::<Vec<_>>(), [90; 9]);
     }
 
     #[test]

@@ -16,6 +16,8 @@ use rustls::{
     version::{TLS12, TLS13},
 };
 
+use crate::text_file;
+
 /// Who signs.
 pub const AUTHORITY: &str = "ca-cert.pem";
 /// The server's certificate.
@@ -87,8 +89,7 @@ pub enum Clients {
 /// [`TlsError`]; names the file.
 pub fn server(dir: &Path, clients: Clients) -> Result<Arc<ServerConfig>, TlsError> {
     let chain = certificates(&dir.join(SERVER_CERTIFICATE))?;
-    let path = dir.join(SERVER_KEY);
-    let key = PrivateKeyDer::from_pem_file(&path).map_err(|source| TlsError::File { path, source })?;
+    let key = private_key(&dir.join(SERVER_KEY))?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let wrong_pair = |source| TlsError::Pair { dir: dir.to_owned(), source };
     let versions = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13, &TLS12]);
@@ -110,8 +111,7 @@ pub fn server(dir: &Path, clients: Clients) -> Result<Arc<ServerConfig>, TlsErro
 /// [`TlsError`]; names the file.
 pub fn certified_key(dir: &Path) -> Result<CertifiedKey, TlsError> {
     let chain = certificates(&dir.join(SERVER_CERTIFICATE))?;
-    let path = dir.join(SERVER_KEY);
-    let key = PrivateKeyDer::from_pem_file(&path).map_err(|source| TlsError::File { path, source })?;
+    let key = private_key(&dir.join(SERVER_KEY))?;
     CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
         .map_err(|source| TlsError::Pair { dir: dir.to_owned(), source })
 }
@@ -129,16 +129,46 @@ pub fn authority(dir: &Path) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+/// The key in a PEM file.
+///
+/// # Errors
+/// [`TlsError::File`].
+pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let wrong = |source| TlsError::File { path: path.to_owned(), source };
-    let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).map_err(wrong)?.collect();
-    let found = found.map_err(wrong)?;
+    let text = text_file::read_pem(path).map_err(|error| wrong(pem::Error::Io(error)))?;
+    PrivateKeyDer::from_pem_slice(&text).map_err(wrong)
+}
+
+/// The certificates in a PEM file; at least one.
+///
+/// # Errors
+/// [`TlsError`]; names the file.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let wrong = |source| TlsError::File { path: path.to_owned(), source };
+    let text = text_file::read_pem(path).map_err(|error| wrong(pem::Error::Io(error)))?;
+    let found = CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>().map_err(wrong)?;
     if found.is_empty() { Err(TlsError::Empty { path: path.to_owned() }) } else { Ok(found) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_and_certificates_are_read_as_editors_save_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let (certificates, keys) = (pair.cert.pem(), pair.signing_key.serialize_pem());
+        let (certificates, keys) = (text_file::encodings(&certificates), text_file::encodings(&keys));
+        assert!(!keys.is_empty());
+        for (certificate, key) in certificates.iter().zip(&keys) {
+            for (file, bytes) in [(AUTHORITY, certificate), (SERVER_CERTIFICATE, certificate), (SERVER_KEY, key)] {
+                std::fs::write(dir.path().join(file), bytes).unwrap();
+            }
+            server(dir.path(), Clients::Verified).unwrap();
+            assert_eq!(certified_key(dir.path()).unwrap().cert, [pair.cert.der().clone()]);
+        }
+    }
 
     #[test]
     fn what_is_missing_is_named() {

@@ -21,6 +21,7 @@ use pflex_common::{
         Endpoint,
         identity::{self, Encryption},
     },
+    text_file,
     tls::{AUTHORITY, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };
 use pflex_proto::pb::{self, AuthoritiesRequest, ReissueRequest, RenewRequest, joining_client::JoiningClient};
@@ -110,7 +111,7 @@ impl Certificates {
         let path = self.0.join(SERVER_KEY);
         let broken = |error| CertificateError::Key(path.clone(), error);
         if path.exists() {
-            let text = std::fs::read_to_string(&path)
+            let text = text_file::read(&path)
                 .map_err(|error| CertificateError::Io(format!("read {}", path.display()), error))?;
             return KeyPair::from_pem(&text).map_err(broken);
         }
@@ -232,7 +233,7 @@ impl Certificates {
     }
 
     fn shown(&self) -> Option<Vec<u8>> {
-        std::fs::read(self.0.join(SERVER_CERTIFICATE)).ok()
+        text_file::read_pem(&self.0.join(SERVER_CERTIFICATE)).ok().map(|pem| pem.to_vec())
     }
 
     fn leaf(&self) -> Option<Leaf> {
@@ -275,14 +276,14 @@ impl Certificates {
 
     /// A chain contains the certificate of the CA that signed it, and the newest CA is the last of the trusted ones.
     fn predates_newest_ca(&self) -> bool {
-        let read = |file| std::fs::read_to_string(self.0.join(file)).unwrap_or_default();
+        let read = |file| text_file::read(&self.0.join(file)).unwrap_or_default();
         let trusted = read(AUTHORITY);
         trusted.rfind("-----BEGIN").is_some_and(|at| !read(SERVER_CERTIFICATE).contains(trusted[at..].trim()))
     }
 
     async fn renew(&self, client: &MdmClient) -> Result<(), RenewError> {
         let wrong = |error: String| RenewError::Key(error);
-        let text = std::fs::read_to_string(self.0.join(SERVER_KEY)).map_err(|error| wrong(error.to_string()))?;
+        let text = text_file::read(&self.0.join(SERVER_KEY)).map_err(|error| wrong(error.to_string()))?;
         let key = KeyPair::from_pem(&text).map_err(|error| wrong(error.to_string()))?;
         let public_key = key.public_key_raw().to_vec();
         let given = identity::showing(client.read(Patience::within(PATIENCE), |connection| {

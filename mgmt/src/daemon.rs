@@ -9,6 +9,7 @@ use pflex_common::{
     net::{self, ListenError},
     shutdown::Shutdown,
     telemetry::{self, pages::Pages},
+    text_file,
 };
 use pflex_proto::bearer::ParseBearerError;
 use tokio::sync::{Semaphore, mpsc};
@@ -75,8 +76,8 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
     let tls = https::config(&config.data_dir.join("https"), &config.listen)?;
     let mdm = MdmClient::with_memory(config.name.clone(), config.mdm.clone(), config.data_dir.join("mdms"));
     if let Some(path) = config.key_file {
-        let read = std::fs::read_to_string(&path).map_err(|source| MgmtError::Key { path: path.clone(), source })?;
-        let key = read.trim().parse().map_err(|source| MgmtError::NoKey { path, source })?;
+        let read = text_file::read_secret(&path).map_err(|source| MgmtError::Key { path: path.clone(), source })?;
+        let key = read.parse().map_err(|source| MgmtError::NoKey { path, source })?;
         mdm.set_token(Some(&key)).await;
     }
     let (open, next_id) = store.open_alerts().await?;

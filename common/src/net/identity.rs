@@ -155,7 +155,8 @@ pub fn trust_for(dir: &Path, encryption: Encryption) -> Result<(), TlsError> {
     let is_mdm =
         |key: &CertifiedKey| key.cert.first().and_then(Member::of).is_some_and(|member| member.part == Part::Mdm);
     // An expired certificate of a stopped MDM would fail every handshake, even for a user who is logged in.
-    let leaf = std::fs::read(dir.join(tls::SERVER_CERTIFICATE)).ok().and_then(|chain| Leaf::from_pem(&chain));
+    let leaf =
+        crate::text_file::read_pem(&dir.join(tls::SERVER_CERTIFICATE)).ok().and_then(|chain| Leaf::from_pem(&chain));
     let is_valid = leaf.is_some_and(|leaf| leaf.is_valid_at(wall_ms()));
     let key = tls::certified_key(dir).ok().filter(|key| is_valid && is_mdm(key));
     let trust = Arc::new(Trust::new(key, tls::authority(dir)?)?);

@@ -59,7 +59,8 @@ pub(super) fn to(collector: &Collector) -> Result<Channel, ChannelError> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, ChannelError> {
-    std::fs::read(path).map_err(|source| ChannelError::File { path: path.to_owned(), source })
+    let pem = crate::text_file::read_pem(path).map(|pem| pem.to_vec());
+    pem.map_err(|source| ChannelError::File { path: path.to_owned(), source })
 }
 
 /// What goes with each message. A header that gRPC cannot carry is left out.
