@@ -35,6 +35,16 @@ async fn a_stranger_is_led_to_the_login_and_back() {
 }
 
 #[tokio::test]
+async fn a_non_ascii_cookie_of_another_application_does_not_end_the_login() {
+    let console = console(Some(users())).await;
+    let alice = console.login(ALICE).await;
+    let mut stream = BufReader::new(TcpStream::connect(console.url.trim_start_matches("http://")).await.unwrap());
+    let request = format!("GET / HTTP/1.1\r\nhost: localhost\r\ncookie: city=Zürich; {alice}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    assert_eq!(stream.lines().next_line().await.unwrap().unwrap(), "HTTP/1.1 200 OK");
+}
+
+#[tokio::test]
 async fn a_link_logs_in_once_and_not_from_another_site() {
     let console = console(Some(users())).await;
     let link = format!("/login?code={CODE}");

@@ -128,8 +128,24 @@ pub(crate) fn is_of_this_site(headers: &HeaderMap) -> bool {
     site.is_none_or(|site| site == "same-origin" || site == "none")
 }
 
+/// Browsers send the cookies of every application on the host in one header, and those may contain any bytes.
 fn cookie(headers: &HeaderMap, wanted: &str) -> Option<String> {
-    let all = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
-    let mut pairs = all.flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    let all: Vec<_> = headers.get_all(header::COOKIE).iter().map(|it| String::from_utf8_lossy(it.as_bytes())).collect();
+    let mut pairs = all.iter().flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));
     pairs.find(|(name, _)| *name == wanted).map(|(_, value)| value.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn cookies_of_other_applications_do_not_hide_the_session() {
+        for line in ["city=Zürich; pflex_5000=abc".as_bytes(), b"flag; pflex_5000=abc; city=Z\xfcrich"] {
+            let headers = HeaderMap::from_iter([(header::COOKIE, HeaderValue::from_bytes(line).unwrap())]);
+            assert_eq!(cookie(&headers, "pflex_5000").as_deref(), Some("abc"));
+        }
+    }
 }
