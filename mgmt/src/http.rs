@@ -3,7 +3,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use pflex_common::net::Endpoint;
+use pflex_common::{net::Endpoint, text_file::read_pem};
 use ureq::{
     Agent, Proxy,
     http::Uri,
@@ -30,7 +30,7 @@ pub(crate) fn agent(patience: Duration, proxy: Option<Proxy>, trusted: &[Authori
 /// The proxy that the environment names. There is none to this host: elsewhere its own address means another one, and what is sent
 /// there may be a token that must not leave the host.
 pub(crate) fn proxy_to(url: &Uri) -> Option<Proxy> {
-    if is_local(url) { None } else { Proxy::try_from_env() }
+    if is_local(url) { None } else { crate::proxy::for_url(url, |name| std::env::var(name).ok()) }
 }
 
 /// Whether only this host hears what is sent there.
@@ -54,7 +54,7 @@ pub(crate) type Authority = Certificate<'static>;
 /// certificate does.
 pub(crate) fn authorities() -> Vec<Authority> {
     let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let pem = named.into_iter().chain(AUTHORITIES.map(PathBuf::from)).find_map(|path| std::fs::read(path).ok());
+    let pem = named.into_iter().chain(AUTHORITIES.map(PathBuf::from)).find_map(|path| read_pem(&path).ok());
     authorities_in(&pem.unwrap_or_default())
 }
 
@@ -79,10 +79,14 @@ mod tests {
         if env::var("HTTP_PROXY").is_ok_and(|proxy| proxy == PROXY) {
             let passes = |url: &str| proxy_to(&url.parse().unwrap()).is_some();
             assert!(passes("http://c.example.org") && !passes("http://127.0.0.1:5000") && !passes("http://localhost"));
+            assert!(!passes("https://c.example.org"), "HTTP_PROXY is for http:// alone");
             return;
         }
         let mut again = Command::new(env::current_exe().unwrap());
         again.args(["--exact", "http::tests::what_is_sent_to_this_host_passes_no_proxy"]).env("HTTP_PROXY", PROXY);
+        for name in ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY", "no_proxy", "NO_PROXY"] {
+            again.env_remove(name);
+        }
         let output = again.output().unwrap();
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && said.contains("1 passed"), "{said}");

@@ -18,6 +18,7 @@ mod http;
 mod https;
 mod login;
 mod notify;
+mod proxy;
 mod samples;
 mod show;
 mod store;

@@ -10,6 +10,7 @@ use crate::{
     error::{Exit, Failure},
     output::{Document, Record},
     password::PasswordArgs,
+    text_file,
 };
 
 const LIST: &str = "list alerts";
@@ -64,9 +65,12 @@ pub(super) enum Verb {
     #[command(after_help = "Examples:\n  pflex alert webhook https://chat.example.org/hooks/storage\n  \
         pflex alert webhook --off")]
     Webhook {
-        /// Where to, from now on.
+        /// Where to, from now on. A chat service's URL is a secret: `file:PATH` reads it from a file, `-` from stdin.
         #[arg(required_unless_present = "off", value_name = "URL")]
         url: Option<String>,
+        /// What the receiver expects [default: that of Slack, Google Chat or Discord for their URLs, else json].
+        #[arg(long, conflicts_with = "off", value_parser = ["slack", "google-chat", "discord", "json"])]
+        format: Option<String>,
         /// Post them nowhere.
         #[arg(long, conflicts_with = "url")]
         off: bool,
@@ -100,8 +104,11 @@ pub(super) struct Mail {
     user: Option<String>,
     #[command(flatten)]
     password: PasswordArgs,
+    /// The name to greet the server with [default: the full name of the console's host, or else its address].
+    #[arg(long, value_name = "NAME")]
+    ehlo_name: Option<String>,
     /// Mail none.
-    #[arg(long, conflicts_with_all = ["server", "from", "to", "user"])]
+    #[arg(long, conflicts_with_all = ["server", "from", "to", "user", "ehlo_name"])]
     off: bool,
 }
 
@@ -136,9 +143,13 @@ impl Mail {
         let encryption = self.encryption.word();
         let [server, from, to, user] =
             [&self.server, &self.from, &self.to, &self.user].map(|given| given.as_deref().unwrap_or_default());
-        Ok(json!({
+        let mut values = json!({
             "server": server, "encryption": encryption, "from": from, "to": to, "user": user, "password": password,
-        }))
+        });
+        if let Some(name) = &self.ehlo_name {
+            values["ehlo_name"] = json!(name);
+        }
+        Ok(values)
     }
 }
 
@@ -176,8 +187,17 @@ pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Res
             Ok(())
         }
         Verb::Test => test(&console).await,
-        Verb::Webhook { url, off: _ } => {
-            let values = json!({"url": url.unwrap_or_default()});
+        Verb::Webhook { url, format, off: _ } => {
+            let given = url.unwrap_or_default();
+            let url = text_file::secret(&given)?;
+            if url.is_empty() && !given.trim().is_empty() {
+                return Err(Failure::new(Exit::Usage, format!("set the webhook: `{given}` has no URL"))
+                    .remedy("to post alerts nowhere, give --off"));
+            }
+            let mut values = json!({"url": url});
+            if let Some(format) = format {
+                values["format"] = json!(format);
+            }
             say(&console.post("set the webhook", "alerts/webhook", &values).await?);
             Ok(())
         }

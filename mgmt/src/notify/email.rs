@@ -13,12 +13,13 @@ use lettre::{
     transport::smtp::{
         authentication::Credentials,
         client::{Certificate, CertificateStore, Tls, TlsParameters},
+        extension::ClientId,
     },
 };
 use pflex_common::net::Endpoint;
 use serde::{Deserialize, Serialize};
 
-use super::{ANSWER_TIME, Failure, News};
+use super::{ANSWER_TIME, Failure, News, ehlo};
 use crate::{http::Authority, show};
 
 /// Each gets a message of its own; a list of a mail server takes more.
@@ -48,6 +49,9 @@ pub(crate) struct Mail {
     to: Vec<Address>,
     /// If the server asks for one.
     login: Option<Login>,
+    /// Overrides [`ehlo::default_name`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ehlo_name: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +101,15 @@ impl Mail {
         if login.is_some() && encryption == Encryption::None && !server.is_local() {
             return Err("without encryption the password would cross the network as it is; choose TLS".to_owned());
         }
-        Ok(Self { server, encryption, from: address(from)?, to, login })
+        Ok(Self { server, encryption, from: address(from)?, to, login, ehlo_name: None })
+    }
+
+    /// With the name to greet the server with; empty for the default.
+    pub(crate) fn with_ehlo_name(self, name: &str) -> Result<Self, String> {
+        if !name.is_empty() && !ehlo::is_qualified(name) {
+            return Err(format!("the EHLO name “{name}” is not fully qualified; write it like node1.example.org"));
+        }
+        Ok(Self { ehlo_name: (!name.is_empty()).then(|| name.to_owned()), ..self })
     }
 
     /// As it is kept; the file is its owner's alone.
@@ -114,7 +126,7 @@ impl Mail {
     }
 
     /// What was typed, by field, for whoever changes some of it; never the password.
-    pub(crate) fn typed(&self) -> [(&'static str, String); 5] {
+    pub(crate) fn typed(&self) -> [(&'static str, String); 6] {
         let user = self.login.as_ref().map(|login| login.user.clone());
         [
             ("server", self.server.to_string()),
@@ -122,6 +134,7 @@ impl Mail {
             ("from", self.from.to_string()),
             ("to", self.to()),
             ("user", user.unwrap_or_default()),
+            ("ehlo_name", self.ehlo_name.clone().unwrap_or_default()),
         ]
     }
 
@@ -131,7 +144,7 @@ impl Mail {
         self.login.as_ref().filter(|login| is_same && login.user == user).map(|login| login.password.as_str())
     }
 
-    fn transport(
+    async fn transport(
         &self,
         authorities: &[Authority],
     ) -> Result<AsyncSmtpTransport<Tokio1Executor>, lettre::transport::smtp::Error> {
@@ -146,8 +159,12 @@ impl Mail {
             Encryption::Tls => Tls::Wrapper(tls(host.clone())?),
             Encryption::None => Tls::None,
         };
+        let ehlo_name = match &self.ehlo_name {
+            Some(name) => ClientId::Domain(name.clone()),
+            None => ehlo::default_name(&host, self.server.port()).await,
+        };
         let transport = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host).port(self.server.port()).tls(tls);
-        let transport = transport.timeout(Some(ANSWER_TIME));
+        let transport = transport.hello_name(ehlo_name).timeout(Some(ANSWER_TIME));
         Ok(match &self.login {
             Some(login) => transport.credentials(Credentials::new(login.user.clone(), login.password.clone())).build(),
             None => transport.build(),
@@ -169,7 +186,9 @@ impl Mail {
         }
         let message = Message::builder().from(Mailbox::new(Some("pflex".to_owned()), self.from.clone())).date_now();
         let message = message.to(Mailbox::new(None, to.clone()));
-        message.message_id(None).subject(format!("[pflex] {subject}")).header(ContentType::TEXT_PLAIN).body(text)
+        // The default has the short host name, which spam filters hold against a message.
+        let id = format!("<{:032x}@{}>", rand::random::<u128>(), self.from.domain());
+        message.message_id(Some(id)).subject(format!("[pflex] {subject}")).header(ContentType::TEXT_PLAIN).body(text)
     }
 }
 
@@ -186,7 +205,7 @@ pub(super) async fn send(
 ) -> Result<String, Failure> {
     let unusable =
         |error| Failure { why: format!("the mail server {} cannot be used: {error}", mail.server), may_pass: false };
-    let transport = &mail.transport(authorities).map_err(unusable)?;
+    let transport = &mail.transport(authorities).await.map_err(unusable)?;
     let is_open = |to: &Address| outcomes.get(to).is_none_or(|outcome| matches!(outcome, Err(why) if why.may_pass));
     let open: HashSet<_> = mail.to.iter().filter(|to| is_open(to)).cloned().collect();
     let sending = open.into_iter().map(|to| async move {
@@ -288,6 +307,8 @@ mod tests {
                     "250 taken".to_owned()
                 }
                 "QUIT" => "221 bye".to_owned(),
+                "EHLO" if !line.contains(['.', '[']) => "504 5.5.2 need fully-qualified hostname".to_owned(),
+                "EHLO" if line.contains("unknown.example.org") => "550 5.7.1 unknown.example.org not found".to_owned(),
                 "EHLO" | "MAIL" | "RSET" | "NOOP" => "250 ok".to_owned(),
                 _ => "500 what?".to_owned(),
             };
@@ -344,6 +365,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_server_is_greeted_with_a_full_name() {
+        let (server, _mails) = server(|_| "250 ok").await;
+        let mail = mail(&server, Encryption::None, "a@example.org").unwrap();
+        let notifier = Notifier::new(Store::in_memory(), "mgmt1");
+        notifier.set_email(Some(&mail)).await.unwrap();
+        notifier.test(Way::Email).await.unwrap();
+        notifier.set_email(Some(&mail.clone().with_ehlo_name("unknown.example.org").unwrap())).await.unwrap();
+        let refused = notifier.test(Way::Email).await.unwrap_err().to_string();
+        assert!(refused.contains("unknown.example.org not found"), "{refused}");
+        for bad in ["node1", "192.0.2.1", "a.example\r\nRSET", "a..example"] {
+            assert!(mail.clone().with_ehlo_name(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[tokio::test]
     async fn a_dead_webhook_does_not_hold_up_mail() {
         let dead = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let hook = format!("http://{}/", dead.local_addr().unwrap());
@@ -354,7 +390,7 @@ mod tests {
         });
         let (server, mut mails) = server(|_| "250 ok").await;
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
-        notifier.set_webhook(&hook).await.unwrap();
+        notifier.set_webhook(&hook, None).await.unwrap();
         notifier.set_email(Some(&mail(&server, Encryption::None, "a@example.org").unwrap())).await.unwrap();
         let (sender, changes) = mpsc::channel(8);
         tokio::spawn(notifier.run(changes));

@@ -2,6 +2,8 @@
 //! One that does not take a message is tried again for a while, and never holds up the other; the pages have every alert in any
 //! case.
 
+mod chat;
+mod ehlo;
 mod email;
 mod webhook;
 
@@ -14,6 +16,7 @@ use crate::{
     http,
     store::Store,
 };
+pub(crate) use chat::Format;
 use email::Outcomes;
 pub(crate) use email::{Encryption, Mail};
 
@@ -26,6 +29,9 @@ const ANSWER_TIME: Duration = Duration::from_secs(10);
 const MOST_UNDER_WAY: usize = 64;
 /// Of each way; beyond that the newest are dropped, and the pages still show them.
 const MOST_WAITING: usize = 1_024;
+
+/// The key under which a chosen [`Format`] is stored. It is apart from the URL, which release 0.3.0 reads as it is.
+const WEBHOOK_FORMAT: &str = "webhook_format";
 
 /// What is said of an alert that is over.
 const RESOLVED: &str = "resolved";
@@ -106,11 +112,13 @@ impl Notifier {
         Self { store, hook: http::agent(ANSWER_TIME, None, &http::authorities()), name: name.into() }
     }
 
-    /// Where alerts are posted from now on; nowhere if it is empty.
-    pub(crate) async fn set_webhook(&self, url: &str) -> Result<(), String> {
+    /// Where alerts are posted from now on; nowhere if it is empty. Without a format, the URL decides.
+    pub(crate) async fn set_webhook(&self, url: &str, format: Option<Format>) -> Result<(), String> {
         if !url.is_empty() {
             http::parse_address(url)?;
         }
+        let format = format.map(Format::name).unwrap_or_default().to_owned();
+        self.store.put_setting(WEBHOOK_FORMAT, format).await.map_err(|error| error.to_string())?;
         self.set(Way::Webhook, url.to_owned()).await
     }
 
@@ -134,6 +142,11 @@ impl Notifier {
     /// Where alerts are posted; empty if nowhere.
     pub(crate) async fn webhook(&self) -> String {
         self.setting(Way::Webhook).await.unwrap_or_default()
+    }
+
+    /// The format that was chosen for the webhook, if any.
+    pub(crate) async fn webhook_format(&self) -> Option<Format> {
+        self.store.setting(WEBHOOK_FORMAT).await.ok()??.parse().ok()
     }
 
     /// How alerts are mailed, if they are.
@@ -218,7 +231,7 @@ impl Notifier {
     /// What was answered. `outcomes` are those of earlier attempts with the same news.
     async fn send(&self, way: Way, setting: &str, news: &News, outcomes: &mut Outcomes) -> Result<String, Failure> {
         match way {
-            Way::Webhook => webhook::post(&self.hook, setting.to_owned(), webhook::message(news)).await,
+            Way::Webhook => webhook::post(&self.hook, setting, self.webhook_format().await, news).await,
             Way::Email => {
                 let damaged =
                     || Failure { why: "the setting for e-mail is damaged; set it anew".into(), may_pass: false };
@@ -260,9 +273,9 @@ mod tests {
         assert_eq!(notifier.told().await, Vec::<String>::new());
         assert_eq!(notifier.test(Way::Webhook).await, Err(TestError::NotSet("webhook")));
         assert_eq!(notifier.test(Way::Email).await, Err(TestError::NotSet("mail server")));
-        notifier.set_webhook("https://hook.example/").await.unwrap();
+        notifier.set_webhook("https://hook.example/", None).await.unwrap();
         assert_eq!(notifier.told().await, ["https://hook.example/"]);
-        notifier.set_webhook("").await.unwrap();
+        notifier.set_webhook("", None).await.unwrap();
         assert_eq!(notifier.told().await, Vec::<String>::new());
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use ureq::Agent;
 
-use super::{Failure, News};
+use super::{Failure, Format, News};
 use crate::{http, show};
 
 pub(super) fn message(news: &News) -> Value {
@@ -25,8 +25,10 @@ pub(super) fn message(news: &News) -> Value {
 }
 
 /// What was answered.
-pub(super) async fn post(agent: &Agent, url: String, message: Value) -> Result<String, Failure> {
-    let url = http::parse_address(&url).map_err(|why| Failure { why, may_pass: false })?;
+pub(super) async fn post(agent: &Agent, url: &str, format: Option<Format>, news: &News) -> Result<String, Failure> {
+    let url = http::parse_address(url).map_err(|why| Failure { why, may_pass: false })?;
+    let format = format.unwrap_or_else(|| Format::detect(&url));
+    let message = format.message(news);
     let request = agent.post(&url).config().proxy(http::proxy_to(&url)).build();
     let posting =
         tokio::task::spawn_blocking(move || request.content_type("application/json").send(message.to_string()));
@@ -36,7 +38,11 @@ pub(super) async fn post(agent: &Agent, url: String, message: Value) -> Result<S
         }
         Ok(answer) => {
             let status = answer.status();
-            let what_to_do = if status.is_redirection() { ": set the address that it leads to" } else { "" };
+            let what_to_do = match status.as_u16() {
+                300..400 => ": set the address that it leads to".to_owned(),
+                400 | 422 => format!(": it may want another format than `{}`", format.name()),
+                _ => String::new(),
+            };
             // What it holds against this message it will hold against it again; too slow and too much it may be only now.
             let may_pass = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
             Err(Failure { why: format!("the webhook answered with status {status}{what_to_do}"), may_pass })
@@ -86,7 +92,7 @@ mod tests {
     async fn an_alert_reaches_a_webhook_that_fails_at_first() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
         let (url, mut bodies) = hook(&[500, 200, 204, 302]).await;
-        notifier.set_webhook(&url).await.unwrap();
+        notifier.set_webhook(&url, None).await.unwrap();
         let (sender, changes) = mpsc::channel(8);
         sender.send(Change::Raised(news("sds s1").alert.unwrap())).await.unwrap();
         tokio::spawn(notifier.clone().run(changes));
@@ -103,7 +109,7 @@ mod tests {
         let store = Store::in_memory();
         let notifier = Notifier::new(store.clone(), "mgmt1");
         let (url, mut bodies) = hook(&[500, 200, 200]).await;
-        notifier.set_webhook(&url).await.unwrap();
+        notifier.set_webhook(&url, None).await.unwrap();
         let (sender, changes) = mpsc::channel(8);
         tokio::spawn(notifier.clone().run(changes));
         let alert = news("sds s1").alert.unwrap();
@@ -121,11 +127,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn each_chat_service_gets_its_own_json() {
+        let notifier = Notifier::new(Store::in_memory(), "mgmt1");
+        let (url, mut bodies) = hook(&[200, 200, 204, 400]).await;
+        let text = "[pflex mgmt1] This is a test of the console mgmt1.";
+        for (format, expected) in [
+            (Format::Slack, json!({"text": text, "mrkdwn": false})),
+            (Format::GoogleChat, json!({"text": text})),
+            (Format::Discord, json!({"content": text, "allowed_mentions": {"parse": []}})),
+        ] {
+            notifier.set_webhook(&url, Some(format)).await.unwrap();
+            notifier.test(Way::Webhook).await.unwrap();
+            assert_eq!(serde_json::from_str::<Value>(&bodies.recv().await.unwrap()).unwrap(), expected);
+        }
+        notifier.set_webhook(&url, None).await.unwrap();
+        let refused = notifier.test(Way::Webhook).await.unwrap_err().to_string();
+        assert!(refused.ends_with("another format than `json`"), "{refused}");
+    }
+
+    #[tokio::test]
     async fn only_an_address_of_the_web_is_taken() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
         for bad in ["x", "file:///etc/passwd", "ftp://a/b", "https://"] {
-            assert!(notifier.set_webhook(bad).await.is_err(), "{bad}");
+            assert!(notifier.set_webhook(bad, None).await.is_err(), "{bad}");
         }
-        notifier.set_webhook("").await.unwrap();
+        notifier.set_webhook("", None).await.unwrap();
     }
 }

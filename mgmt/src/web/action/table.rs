@@ -171,9 +171,9 @@ actions! {
         "What uses it there gets errors from then on.", [VOLUME, CLIENT];
     LimitMapping "volumes/limit" Operator Place::Object(List::Volumes), "Limit a client",
         "Requests beyond the limits wait. 0 is no limit.",
-        [VOLUME, CLIENT, field("iops", "Requests per second", Kind::Number), field("bandwidth", "Bytes per second, like 100MiB", Kind::Size)];
+        [VOLUME, CLIENT, field("iops", "Requests per second", Kind::Number), field("bandwidth", "Bytes per second, like 100MB/s", Kind::Size)];
     ResizeVolume "volumes/resize" Operator Place::Object(List::Volumes), "Resize",
-        "It grows while it is used. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB", Kind::Size)];
+        "It grows while it is used. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB or +5G", Kind::Size)];
     Snapshots(SnapshotVerb::Take) "volumes/snapshot" Operator Place::Object(List::Volumes), "Take a snapshot",
         "It keeps what the volume has now, and takes space only as the volume changes.",
         [VOLUME, field("name", "Name of the snapshot", Kind::Text)];
@@ -219,14 +219,16 @@ actions! {
         "Others see that you look after it.", [field("alert", "Alert", Kind::Object)];
     Telling(TellingVerb::SetWebhook) "alerts/webhook" Admin Place::List(List::Alerts), "Send alerts to a webhook",
         "Each alert is posted there as JSON when it is raised and when it is resolved. Empty sends none.",
-        [field("url", "Address, https://…", Kind::Optional)];
+        [field("url", "Address, https://…", Kind::Optional),
+         field("format", "Format: slack, google-chat, discord or json; empty chooses by the address", Kind::Optional)];
     Telling(TellingVerb::TestWebhook) "alerts/test" Admin Place::List(List::Alerts), "Test the webhook",
         "A test alert is sent now, and you see the answer.", [];
     Telling(TellingVerb::SetEmail) "alerts/email" Admin Place::List(List::Alerts), "Send alerts by e-mail",
         "Each alert is mailed when it is raised and when it is resolved. With all fields empty none is.",
         [field("server", "Mail server, HOST:PORT", Kind::Optional), field("encryption", "Encryption", ENCRYPTION),
          field("from", "From, an address", Kind::Optional), field("to", "To, addresses with commas between them", Kind::Optional),
-         field("user", "Name at the server, if it asks for one", Kind::Optional), field("password", "Password there; empty keeps the one that is set", Kind::Secret)];
+         field("user", "Name at the server, if it asks for one", Kind::Optional), field("password", "Password there; empty keeps the one that is set", Kind::Secret),
+         field("ehlo_name", "EHLO name; empty uses this host's full name or its address", Kind::Optional)];
     Telling(TellingVerb::TestEmail) "alerts/test-email" Admin Place::List(List::Alerts), "Test e-mail",
         "A test is mailed now, and you see what the server says.", [];
     People(PeopleVerb::CreateUser) "users/create" Admin Place::List(List::Users), "Add a user",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Given, Refusal, table::TellingVerb as Verb};
 use crate::{
-    notify::{Encryption, Mail, Notifier, Way},
+    notify::{Encryption, Format, Mail, Notifier, Way},
     web::App,
 };
 
@@ -14,7 +14,9 @@ pub(super) async fn perform(verb: Verb, app: &App, given: &Given) -> Result<Stri
     match verb {
         Verb::SetWebhook => {
             let url = given.raw("url").trim();
-            notifier.set_webhook(url).await.map_err(Refusal::Value)?;
+            let format = Some(given.raw("format").trim()).filter(|format| !format.is_empty());
+            let format = format.map(str::parse).transpose().map_err(Refusal::Value)?;
+            notifier.set_webhook(url, format).await.map_err(Refusal::Value)?;
             let said = if url.is_empty() { "Alerts go to no webhook." } else { "Alerts go there from now on." };
             Ok(said.to_owned())
         }
@@ -38,7 +40,9 @@ pub(crate) type Typed = BTreeMap<(&'static str, &'static str), String>;
 pub(crate) async fn typed(notifier: &Notifier) -> Typed {
     let mail = notifier.mail().await;
     let mail = mail.iter().flat_map(Mail::typed).map(|(field, value)| (("alerts/email", field), value));
-    mail.chain([(("alerts/webhook", "url"), notifier.webhook().await)]).collect()
+    let format = notifier.webhook_format().await.map(Format::name).unwrap_or_default().to_owned();
+    mail.chain([(("alerts/webhook", "url"), notifier.webhook().await), (("alerts/webhook", "format"), format)])
+        .collect()
 }
 
 /// None if nothing is given. `set` is what was set before.
@@ -64,6 +68,7 @@ fn mail(given: &Given, set: Option<&Mail>) -> Result<Option<Mail>, Refusal> {
         password => password,
     };
     Mail::parse(&server, encryption, &given.text("from")?, &given.text("to")?, (user, password))
+        .and_then(|mail| mail.with_ehlo_name(given.raw("ehlo_name").trim()))
         .map(Some)
         .map_err(Refusal::Value)
 }
