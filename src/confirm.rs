@@ -3,6 +3,8 @@
 
 use std::io::{self, BufRead, IsTerminal as _, Write as _};
 
+use pflex_common::escape;
+
 use crate::error::{Exit, Failure};
 
 /// Flags of each command that destroys something.
@@ -34,14 +36,14 @@ pub(crate) fn confirm_to(args: ConfirmArgs, deed: &str, name: &str) -> Result<bo
         return Err(Failure::new(Exit::Usage, format!("to {deed} must be confirmed, and there is no terminal"))
             .remedy("give --yes"));
     }
-    eprint!("This will {deed}. Type {name} to go on: ");
+    eprint!("{}", escape::lines(&format!("This will {deed}. Type {name} to go on: ")));
     io::stderr().flush().map_err(|error| Failure::io("ask", error))?;
     answered(name, &mut io::stdin().lock())
 }
 
 /// A question to a person at a terminal, where anything but yes is no.
 pub(crate) fn ask_whether(question: &str) -> Result<bool, Failure> {
-    eprint!("{question} [y/N] ");
+    eprint!("{} [y/N] ", escape::lines(question));
     io::stderr().flush().map_err(|error| Failure::io("ask", error))?;
     let mut line = String::new();
     io::stdin().lock().read_line(&mut line).map_err(|error| Failure::io("read the answer", error))?;

@@ -4,6 +4,10 @@
 //! [`context`] and [`client`] (which cluster, and talking to it), [`probe`] (talking to a storage process), [`console`] (talking
 //! to the console), [`output`] and [`error`] (what comes back), [`local`] (`up` and `down`), [`daemon`] (`mdm`, `sds`, `sdc`).
 
+// First, because a macro is visible only below its definition.
+#[macro_use]
+mod stderr;
+
 mod cli;
 mod client;
 mod confirm;

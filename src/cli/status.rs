@@ -8,7 +8,7 @@
 
 use std::{fmt::Write as _, time::Duration};
 
-use pflex_common::net::Endpoint;
+use pflex_common::{escape, net::Endpoint};
 use pflex_proto::pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient};
 
 use super::{Target, Tool, cluster, health, names, view::ViewArgs, vitals};
@@ -56,9 +56,10 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<Exit, Failure> {
                 Format::Table | Format::Wide => {
                     let mut text = screen(&status, &servers, &io, output::colours());
                     if let Some(warning) = local::directory_warning(&cluster::cluster_id(&status)) {
+                        let warning = escape::line(&warning);
                         writeln!(text, "{:<11}{warning}", "processes:").expect("writing to a string does not fail");
                     }
-                    output::write_out(&text)
+                    output::write_styled(&text)
                 }
                 format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => {
                     output::print(&Document::One(record(&status, &io)), format)
@@ -141,12 +142,11 @@ async fn client_stats(status: &ClusterStatus) -> Vec<ClientIo> {
 }
 
 fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: bool) -> String {
-    let mut text = String::new();
+    let mut text = format!("{:<11}{}\n", "health:", verdict(status, colours));
     let mut line = |key: &str, value: String| {
         let key = if key.is_empty() { String::new() } else { format!("{key}:") };
-        writeln!(text, "{key:<11}{value}").expect("writing to a string does not fail");
+        writeln!(text, "{key:<11}{}", escape::line(&value)).expect("writing to a string does not fail");
     };
-    line("health", verdict(status, colours));
     for reason in &status.reasons {
         line("", format!("{}: {}: {}", reason.severity, reason.object, reason.why));
     }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use pflex_common::escape;
 use pflex_proto::pb::{
     Component, ComponentKind, ListRequest, TopologyRequest, admin_client::AdminClient,
     discovery_client::DiscoveryClient, topology_client::TopologyClient,
@@ -70,7 +71,8 @@ impl Node {
 
     fn write(&self, text: &mut String, depth: usize) {
         let note = if self.note.is_empty() { String::new() } else { format!("  {}", self.note) };
-        writeln!(text, "{:indent$}{} {}{note}", "", self.kind, self.name, indent = depth * 2)
+        let line = format!("{} {}{note}", self.kind, self.name);
+        writeln!(text, "{:indent$}{}", "", escape::line(&line), indent = depth * 2)
             .expect("writing to a string does not fail");
         self.children.iter().for_each(|child| child.write(text, depth + 1));
     }

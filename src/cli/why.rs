@@ -1,5 +1,6 @@
 //! `pflex why`: which rule, fault or limit put an object in its state, with the log index.
 
+use pflex_common::escape;
 use pflex_proto::pb::{Cause, Explanation, WhyRequest, insight_client::InsightClient};
 
 use super::{Target, Tool, view::ViewArgs};
@@ -46,9 +47,9 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
 }
 
 fn page(explanation: &Explanation) -> String {
-    let mut text = format!("{} is {}\n", explanation.object, explanation.state);
+    let mut text = format!("{} is {}\n", explanation.object, escape::line(&explanation.state));
     for cause in &explanation.causes {
-        text.push_str(&format!("  {}{}\n", cause.what, origin(cause)));
+        text.push_str(&format!("  {}{}\n", escape::line(&cause.what), origin(cause)));
     }
     text
 }

@@ -1,5 +1,7 @@
 //! CSV by RFC 4180: a header of keys, then the raw values. Lists are joined by blanks, absent values are empty.
 
+use pflex_common::escape::csv_cell;
+
 use super::record::{Record, Value};
 use crate::units::format_time;
 
@@ -13,7 +15,7 @@ pub(super) fn render(records: &[Record]) -> String {
 }
 
 fn line(cells: impl Iterator<Item = String>) -> String {
-    let mut line = cells.map(quoted).collect::<Vec<_>>().join(",");
+    let mut line = cells.map(|cell| csv_cell(&cell)).collect::<Vec<_>>().join(",");
     line.push('\n');
     line
 }
@@ -28,8 +30,4 @@ fn raw(value: &Value) -> String {
         Value::List(values) => values.iter().map(raw).collect::<Vec<_>>().join(" "),
         Value::Object(fields) => fields.iter().map(|(_, value)| raw(value)).collect::<Vec<_>>().join(":"),
     }
-}
-
-fn quoted(cell: String) -> String {
-    if cell.contains([',', '"', '\n', '\r']) { format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell }
 }

@@ -12,6 +12,7 @@ mod yaml;
 
 use std::io::{self, IsTerminal as _, Write as _};
 
+use pflex_common::escape;
 pub(crate) use record::{Record, Value};
 
 use crate::error::Failure;
@@ -53,8 +54,13 @@ pub(crate) fn print(document: &Document, format: Format) -> Result<(), Failure> 
     write_out(&render(document, format))
 }
 
-/// Plain text to stdout, under the same rules.
+/// Plain text to stdout, under the same rules. Control characters are escaped, in a way that keeps the value of JSON.
 pub(crate) fn write_out(text: &str) -> Result<(), Failure> {
+    write_styled(&escape::lines(text))
+}
+
+/// Text with terminal codes of our own. The caller has escaped the rest.
+pub(crate) fn write_styled(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure::io("write the output", error)),
@@ -64,7 +70,7 @@ pub(crate) fn write_out(text: &str) -> Result<(), Failure> {
 
 /// Empties the screen for the next picture of `--watch`; in a pipe pictures follow one another.
 pub(crate) fn clear_screen() -> Result<(), Failure> {
-    if io::stdout().is_terminal() { write_out("\x1b[H\x1b[2J") } else { Ok(()) }
+    if io::stdout().is_terminal() { write_styled("\x1b[H\x1b[2J") } else { Ok(()) }
 }
 
 /// Whether stdout takes colours: a terminal, and nobody said `NO_COLOR`.
@@ -81,9 +87,13 @@ pub(crate) fn render(document: &Document, format: Format) -> String {
         (Format::Yaml, _) => yaml::render(&value(document)),
         (Format::Csv, Document::List(_, records)) => csv::render(records),
         (Format::Csv, Document::One(record)) => csv::render(std::slice::from_ref(record)),
-        (Format::Name, Document::List(_, records)) => records.iter().map(|r| format!("{}\n", r.name)).collect(),
-        (Format::Name, Document::One(record)) => format!("{}\n", record.name),
+        (Format::Name, Document::List(_, records)) => records.iter().map(name_line).collect(),
+        (Format::Name, Document::One(record)) => name_line(record),
     }
+}
+
+fn name_line(record: &Record) -> String {
+    format!("{}\n", escape::line(&record.name))
 }
 
 fn value(document: &Document) -> Value {
@@ -158,6 +168,17 @@ mod tests {
         let mut lines = csv.lines();
         assert_eq!(lines.next(), Some("name,id,size_bytes,mapped_to,created_at,parent"));
         assert_eq!(lines.next(), Some("demo,7,1073741824,\"sdc1 a,b\",1970-01-01T00:00:00.000Z,"));
+    }
+
+    #[test]
+    fn users_text_is_no_formula_no_terminal_code_and_no_further_row() {
+        let text = "=1\x1b[2J\nx";
+        let record = Record::new(text).column("path", "PATH", text).column("id", "ID", 7u64);
+        let list = Document::List("devices", vec![record.clone()]);
+        assert_eq!(render(&list, Format::Table), "PATH            ID\n=1\\u001b[2J\\nx  7\n");
+        assert_eq!(render(&Document::One(record), Format::Table), "path:  =1\\u001b[2J\\nx\nid:    7\n");
+        assert_eq!(render(&list, Format::Name), "=1\\u001b[2J\\nx\n");
+        assert_eq!(render(&list, Format::Csv), "path,id\n\"'=1\\u001b[2J\nx\",7\n");
     }
 
     #[test]

@@ -1,19 +1,26 @@
 //! Tables for people: columns two blanks apart, and a page of `key: value` lines for one object.
 
-use super::record::Record;
+use pflex_common::escape;
+
+use super::record::{Field, Record};
 
 /// One line per record under a header. All records have the same fields.
 pub(super) fn rows(records: &[Record], wide: bool) -> String {
     let Some(first) = records.first() else { return String::new() };
     let header: Vec<String> = first.shown(wide).map(|field| field.title.to_owned()).collect();
-    let lines = records.iter().map(|record| record.shown(wide).map(|field| field.value.cell()).collect());
+    let lines = records.iter().map(|record| record.shown(wide).map(cell).collect());
     align(std::iter::once(header).chain(lines).collect(), "  ")
 }
 
 /// One line per field.
 pub(super) fn page(record: &Record, wide: bool) -> String {
     let line = |title: &str, cell: String| vec![format!("{}:", title.to_lowercase()), cell];
-    align(record.page(wide).map(|field| line(field.title, field.value.cell())).collect(), "  ")
+    align(record.page(wide).map(|field| line(field.title, cell(field))).collect(), "  ")
+}
+
+/// Escaped before the columns are measured, and without line feeds, which would forge a row.
+fn cell(field: &Field) -> String {
+    escape::line(&field.value.cell()).into_owned()
 }
 
 /// Widths are in characters: names are ASCII, so wide glyphs do not come up.
