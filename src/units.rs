@@ -1,35 +1,33 @@
-//! Sizes and durations as people write and read them; and times of the wall clock.
+//! Value parsers for flags, built on [`pflex_common::input`], and the way durations are printed.
 //!
-//! On the command line: `512MiB`, `10GiB`, `4096`, `2s`, `500ms`. In data: bytes, milliseconds, RFC 3339. A size on the
-//! command line is exact or refused, never rounded.
+//! A parser that rounds a value, or reads it in a unit that may not be the intended one, says so on stderr.
 
 use std::time::Duration;
 
-use pflex_common::size::{self, scaled};
-pub(crate) use pflex_common::{clock::rfc3339 as format_time, size::format_size};
-use pflex_proto::geometry::BLOCK_SIZE;
+use pflex_common::input::{self, NewSize, Since, VolumeSize};
+pub(crate) use pflex_common::{
+    clock::rfc3339 as format_time,
+    input::{parse_rate, parse_size},
+    size::format_size,
+};
 
-const TIME_UNITS: [(&str, u64); 6] =
-    [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("", 1_000), ("d", 86_400_000)];
-
-/// A number of bytes: `512MiB`, `10GiB`, `64K`, `4096`.
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    size::parse_size(text).ok_or_else(|| "a size is a whole number and a unit, like 512MiB or 10GiB".to_owned())
+/// The size of a volume, rounded up to whole blocks.
+pub(crate) fn parse_volume_size(text: &str) -> Result<u64, String> {
+    let size: VolumeSize = text.parse()?;
+    print_note(size.note());
+    Ok(size.bytes)
 }
 
-/// The size of a volume: above zero and a multiple of a block. Checked here so that a typing error never travels.
-pub(crate) fn parse_volume_size(text: &str) -> Result<u64, String> {
-    let bytes = parse_size(text)?;
-    let block = u64::from(BLOCK_SIZE);
-    if bytes == 0 {
-        return Err("a volume has at least 4KiB".to_owned());
+/// Like [`parse_volume_size`], or an increase such as `+5G`.
+pub(crate) fn parse_new_size(text: &str) -> Result<NewSize, String> {
+    text.parse().inspect(|size: &NewSize| print_note(size.note()))
+}
+
+/// Reports that a value was rounded.
+pub(crate) fn print_note(note: Option<String>) {
+    if let Some(note) = note {
+        eprintln!("note: {note}");
     }
-    if !bytes.is_multiple_of(block) {
-        let below = bytes / block * block;
-        let near = if below == 0 { block.to_string() } else { format!("{below} or {}", below.saturating_add(block)) };
-        return Err(format!("{bytes} bytes is not a multiple of 4KiB; nearest: {near}"));
-    }
-    Ok(bytes)
 }
 
 /// A host without a port, ready to have one appended: an IPv6 address gets its brackets.
@@ -41,11 +39,27 @@ pub(crate) fn parse_host(text: &str) -> Result<String, String> {
     }
 }
 
-/// A duration above zero: `2s`, `500ms`, `1m`; a bare number is seconds.
+/// A duration above zero that may be days or months long. Warns of `30` and `6M`, which are seconds and minutes.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    match scaled(text, &TIME_UNITS) {
-        Some(0) | None => Err("a time is a whole number above 0 and a unit, like 500ms, 2s, 1m or 90d".to_owned()),
-        Some(ms) => Ok(Duration::from_millis(ms)),
+    parse_timeout(text).inspect(|_| warn_if_ambiguous(text))
+}
+
+/// A duration above zero for a flag where seconds and minutes are what anybody means, so there is no warning.
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    // Requests carry milliseconds, and 0 often means "forever" there.
+    Some(input::parse_duration(text)?)
+        .filter(|duration| duration.as_millis() > 0)
+        .ok_or_else(|| "a time must be above 0, at least 1ms".to_owned())
+}
+
+/// A duration before now, or a date.
+pub(crate) fn parse_since(text: &str) -> Result<Since, String> {
+    text.parse().inspect(|_| warn_if_ambiguous(text))
+}
+
+fn warn_if_ambiguous(text: &str) {
+    if let Some(warning) = input::duration_warning(text) {
+        eprintln!("warning: {warning}");
     }
 }
 
@@ -63,35 +77,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_exact_or_refused() {
-        assert_eq!(parse_size("512MiB"), Ok(512 << 20));
-        assert_eq!(parse_size("10 GiB"), Ok(10 << 30));
-        assert_eq!(parse_size("64k"), Ok(65_536));
-        assert_eq!(parse_size("1MB"), Ok(1_000_000));
-        assert_eq!(parse_size("4096"), Ok(4_096));
-        for bad in ["", "GiB", "1.5GiB", "-1", "1XiB", "99999999999PiB", "1 2", "0x10"] {
-            assert!(parse_size(bad).is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn volume_sizes_are_whole_blocks_above_zero() {
-        assert_eq!(parse_volume_size("4KiB"), Ok(4_096));
-        assert_eq!(parse_volume_size("0").unwrap_err(), "a volume has at least 4KiB");
-        assert_eq!(
-            parse_volume_size("1MB").unwrap_err(),
-            "1000000 bytes is not a multiple of 4KiB; nearest: 999424 or 1003520"
-        );
-        assert!(parse_volume_size("1").unwrap_err().ends_with("nearest: 4096"));
-    }
-
-    #[test]
     fn durations_have_units() {
         assert_eq!(parse_duration("2s"), Ok(Duration::from_secs(2)));
         assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(parse_duration("3"), Ok(Duration::from_secs(3)));
         assert_eq!(parse_duration("90d"), Ok(Duration::from_secs(90 * 86_400)));
-        assert!(parse_duration("0s").is_err() && parse_duration("fast").is_err());
+        assert!(parse_duration("0s").is_err() && parse_duration("5us").is_err());
     }
 
     #[test]

@@ -63,7 +63,7 @@ fn usage_errors_are_one_line_with_status_2() {
         ("frobnicate", &["frobnicate", "pflex --help"] as &[&str]),
         ("volume create db", &["--size", "pflex volume create --help"]),
         ("volume create db --size 0 --mdm a:1", &["--size", "at least 4KiB"]),
-        ("volume create db --size 1000 --mdm a:1", &["multiple of 4KiB", "nearest: 4096"]),
+        ("volume create db --size 1000 --mdm a:1", &["at least 4KiB", "with a unit"]),
         ("volume create db --size big --mdm a:1", &["512MiB"]),
         ("volume list --mdm nonsense", &["--mdm", "nonsense", "HOST:PORT"]),
         ("volume list --timeout soon --mdm a:1", &["--timeout", "500ms"]),

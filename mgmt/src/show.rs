@@ -4,7 +4,8 @@
 
 pub(crate) use pflex_common::{
     clock::{rfc3339 as time, wall_ms as now_ms},
-    size::{format_size as size, parse_size},
+    escape::csv_cell,
+    size::format_size as size,
 };
 
 /// In its largest sensible unit: `45 s`, `12 min`, `3 h`, `9 days`.
@@ -32,27 +33,9 @@ pub(crate) fn latency(us: f64) -> String {
     }
 }
 
-/// A cell of a CSV file. One that a spreadsheet would calculate is made a text by an apostrophe, and what would end the cell
-/// early stands in quotes.
-pub(crate) fn csv_cell(text: &str) -> String {
-    let formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
-    let text = if formula { format!("'{text}") } else { text.to_owned() };
-    if text.contains(['"', ',', '\n', '\r']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_cell_that_begins_a_formula_stays_text_and_a_number_a_number() {
-        assert_eq!(csv_cell("=1+1"), "'=1+1");
-        assert_eq!(csv_cell("@SUM(A1)"), "'@SUM(A1)");
-        assert_eq!(csv_cell("-2+3,\"x\""), "\"'-2+3,\"\"x\"\"\"");
-        assert_eq!(csv_cell("-5"), "-5");
-        assert_eq!(csv_cell("two\nlines"), "\"two\nlines\"");
-        assert_eq!(csv_cell("plain"), "plain");
-    }
 
     #[test]
     fn words_fit_their_numbers() {

@@ -1,8 +1,7 @@
 //! `pflex event`: what happened to the cluster, who did it, and when. The audit: each change of the log is one event.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
 use clap::{Subcommand, ValueEnum};
+use pflex_common::{clock::wall_ms, input::Since};
 use pflex_proto::pb::{Event, ListEventsRequest, insight_client::InsightClient};
 
 use super::{Target, Tool, view::ViewArgs};
@@ -10,7 +9,7 @@ use crate::{
     client::ask,
     error::Failure,
     output::{Document, Record, Value},
-    units::parse_duration,
+    units::parse_since,
 };
 
 #[derive(clap::Args, Debug)]
@@ -37,9 +36,9 @@ pub(super) enum Verb {
     /// List the newest events, the oldest of them first.
     #[command(after_help = "Example:\n  pflex event list --since 1h --severity warning")]
     List {
-        /// Only those of the last while, like 10m, 2h (or 2d).
-        #[arg(long, value_parser = parse_duration, value_name = "TIME")]
-        since: Option<Duration>,
+        /// Only those of the last 10min or 1d12h, or since a date in UTC, like 2026-03-01 or 2026-03-01T14:30.
+        #[arg(long, value_parser = parse_since, value_name = "TIME")]
+        since: Option<Since>,
         /// Only those of this object, like `sds sds1`.
         #[arg(long, value_name = "OBJECT")]
         object: Option<String>,
@@ -61,7 +60,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         let fresh = view.freshness();
         let request = ListEventsRequest {
             stale: fresh.is_stale(),
-            since_ms: since.map_or(0, |since| now_ms().saturating_sub(since.as_millis() as u64)),
+            since_ms: since.map_or(0, |since| since.resolve(wall_ms())),
             object: object.clone().unwrap_or_default(),
             least_severity: severity.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default(),
             limit,
@@ -74,11 +73,6 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Ok(Document::List("events", reply.events.iter().map(record).collect()))
     })
     .await
-}
-
-/// Events carry the wall clock of the leader; a clock that is wrong shows as such, and nothing else depends on it.
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 fn record(event: &Event) -> Record {

@@ -14,7 +14,7 @@ use crate::{
     client::{Freshness, Session, ask, change},
     error::{Exit, Failure},
     output::{Document, Record, Value},
-    units::{format_size, parse_size},
+    units::{format_size, parse_rate},
 };
 
 #[derive(clap::Args, Debug)]
@@ -69,8 +69,8 @@ pub(super) enum Verb {
     Policy {
         /// When the limits hold.
         mode: Option<Mode>,
-        /// Bytes a second; 0 is no limit.
-        #[arg(long, value_parser = parse_size)]
+        /// Bytes per second, like 100MB/s; 0 is no limit.
+        #[arg(long, value_parser = parse_rate)]
         rate: Option<u64>,
         /// Chunks of 1 MiB at once.
         #[arg(long)]

@@ -1,6 +1,7 @@
 //! `pflex settings`: numbers an operator may tune while the cluster runs.
 
 use clap::Subcommand;
+use pflex_common::input::{SettingValue, parse_setting};
 use pflex_proto::pb::{
     ChangeSettingsRequest, SettingChange, SettingRow, SettingsReply, SettingsRequest, insight_client::InsightClient,
 };
@@ -10,6 +11,7 @@ use crate::{
     client::{ask, change},
     error::Failure,
     output::{Document, Record},
+    units::print_note,
 };
 
 #[derive(clap::Args, Debug)]
@@ -29,8 +31,8 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Set some, all or none of them.
-    #[command(after_help = "Example:\n  pflex settings set liveness.silence_ms=5000 health.stale_ms=40000")]
+    /// Set some, all or none of them. A bare number is in the unit that ends the key; times and rates may have their own.
+    #[command(after_help = "Example:\n  pflex settings set liveness.silence_ms=5000 rebuild.delay_ms=30min")]
     Set {
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
         settings: Vec<SettingChange>,
@@ -45,7 +47,8 @@ pub(super) enum Verb {
 
 fn assignment(text: &str) -> Result<SettingChange, String> {
     let (key, value) = text.split_once('=').ok_or("say KEY=VALUE, like liveness.silence_ms=5000")?;
-    let value = value.parse().map_err(|_| format!("{value:?} is not a whole number"))?;
+    let SettingValue { value, note } = parse_setting(key, value)?;
+    print_note(note);
     Ok(SettingChange { key: key.to_owned(), value, to_default: false })
 }
 

@@ -6,7 +6,7 @@ use crate::{
     client::Freshness,
     error::Failure,
     output::{self, Document},
-    units::parse_duration,
+    units::parse_timeout,
 };
 
 use super::Tool;
@@ -16,7 +16,7 @@ use super::Tool;
 pub(super) struct ViewArgs {
     /// Print again every so often, until interrupted.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s",
-          value_parser = parse_duration)]
+          value_parser = parse_timeout)]
     watch: Option<Duration>,
     /// Ask any member and take what it knows, also without a leader.
     #[arg(long)]

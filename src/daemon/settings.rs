@@ -11,8 +11,8 @@ use std::{
 };
 
 use pflex_common::{
+    input::config_value,
     net::{Endpoint, data::DataPlane},
-    size::parse_size,
 };
 pub(super) use pflex_credentials::TLS_CERTIFICATES;
 use pflex_credentials::{DATA_PLANE, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};
@@ -231,7 +231,7 @@ impl Settings {
                 return Err(format!("{other} and {written} are two spellings of one key; keep that of `{key}`"));
             }
             let mut value = at_home(value, home.as_deref());
-            count_bytes(&key, &mut value);
+            convert_units(&key, &mut value);
             self.source.forget(&key);
             self.table.insert(key, value);
         }
@@ -249,15 +249,14 @@ fn failure(kind: &str, path: &Path, problem: &Problem) -> Failure {
     Failure::new(Exit::Usage, format!("configuration {} {place}: {problem}", path.display()))
 }
 
-/// A key that ends in `_bytes` takes a size with a unit too, as the command line does.
-fn count_bytes(key: &str, value: &mut Value) {
-    let size = value.as_str().filter(|_| key.ends_with("_bytes")).and_then(parse_size);
-    if let Some(bytes) = size.and_then(|bytes| i64::try_from(bytes).ok()) {
-        *value = Value::Integer(bytes);
+/// A key that ends in a unit, such as `_bytes` or `_s`, also takes a size or a time as the command line does.
+fn convert_units(key: &str, value: &mut Value) {
+    if let Some(number) = value.as_str().and_then(|text| config_value(key, text)) {
+        *value = Value::Integer(number);
     } else if let Value::Table(table) = value {
-        table.iter_mut().for_each(|(key, value)| count_bytes(key, value));
+        table.iter_mut().for_each(|(key, value)| convert_units(key, value));
     } else if let Value::Array(values) = value {
-        values.iter_mut().for_each(|value| count_bytes(key, value));
+        values.iter_mut().for_each(|value| convert_units(key, value));
     }
 }
 
@@ -410,6 +409,15 @@ mod tests {
         let settings = settings("mdm = [\"a:1\"]\ndata_dir = \"/x\"\nio_deadline_s = \"60\"\n");
         let failure = settings.parse::<pflex_sdc::daemon::ConfigFile>().unwrap_err().to_string();
         assert!(failure.contains("`io_deadline_s`") && failure.contains("\"60\""), "{failure}");
+    }
+
+    #[test]
+    fn times_may_have_units_in_files_variables_and_flags() {
+        let mut settings = settings("mdm = [\"a:1\"]\ndata_dir = \"/x\"\nfull_wait_s = \"1m30s\"\n");
+        let environment = variables(&[("PFLEX_SDC_IO_DEADLINE_S", "1.5h")]);
+        settings.override_by(environment, SDC, &["busy_poll_us=1ms".to_owned()]).unwrap();
+        let file: pflex_sdc::daemon::ConfigFile = settings.parse().unwrap();
+        assert_eq!((file.full_wait_s, file.io_deadline_s, file.busy_poll_us), (90, 5_400, 1_000));
     }
 
     #[test]

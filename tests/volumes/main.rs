@@ -4,6 +4,7 @@
 
 mod backups;
 mod cases;
+mod input;
 #[path = "../kit/mod.rs"]
 mod kit;
 mod lost_mdms;

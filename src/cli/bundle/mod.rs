@@ -10,13 +10,14 @@ mod redact;
 
 use std::{path::PathBuf, process::Stdio, time::Duration};
 
+use pflex_common::clock::wall_ms;
 use tokio::process::Command;
 
 use super::{Target, Tool};
 use crate::{
     error::{Failure, one_line},
     output::{Document, Record, Value},
-    units::parse_duration,
+    units::parse_since,
 };
 use archive::{Archive, Part};
 
@@ -33,8 +34,8 @@ const PROGRAM_LIMIT: Duration = Duration::from_secs(60);
 pub(super) struct Args {
     /// The new archive, a .tar.gz.
     file: PathBuf,
-    /// How far back metrics, events and the journal go.
-    #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "6h")]
+    /// How far back metrics, events and the journal go: like 12h, or a date in UTC, like 2026-03-01.
+    #[arg(long, value_parser = parse_period, value_name = "TIME", default_value = "6h")]
     since: Duration,
     /// A configuration besides those of the package and of `pflex up`. Once for each.
     #[arg(long, value_name = "FILE")]
@@ -57,6 +58,13 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
     let file = args.file.display().to_string();
     let row = Record::new(&file).column("file", "FILE", &file).column("size_bytes", "SIZE", Value::Bytes(bytes));
     tool.print(&Document::One(row.column("missing", "MISSING", missing)))
+}
+
+/// The time from `--since` until now.
+fn parse_period(text: &str) -> Result<Duration, String> {
+    let now_ms = wall_ms();
+    let period_ms = now_ms.checked_sub(parse_since(text)?.resolve(now_ms)).filter(|ms| *ms > 0);
+    period_ms.map(Duration::from_millis).ok_or_else(|| "it is not in the past; a date without a zone is in UTC".into())
 }
 
 /// What a program prints. Some report a bad state by their exit status, and their output is wanted all the more.

@@ -15,7 +15,7 @@ use std::{
 };
 
 use clap::{Subcommand, ValueEnum};
-use pflex_common::volume_key::ClientKey;
+use pflex_common::{input::NewSize, volume_key::ClientKey};
 use pflex_proto::pb::{
     Access, CloneVolumeRequest, CreateVolumeRequest, DeleteRequest, LimitMappingRequest, MapVolumeRequest,
     RenameRequest, ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume, admin_client::AdminClient,
@@ -35,7 +35,7 @@ use crate::{
     confirm::{ConfirmArgs, confirm},
     error::{Exit, Failure},
     output::Document,
-    units::{format_size, parse_size, parse_volume_size},
+    units::{format_size, parse_new_size, parse_rate, parse_volume_size},
 };
 use record::Lookup;
 pub(crate) use record::warn_without_data;
@@ -74,7 +74,7 @@ pub(super) enum Verb {
     #[command(after_help = "Example:\n  pflex volume create db --size 10GiB --pool default")]
     Create {
         name: String,
-        /// A multiple of 4KiB, like 512MiB or 10GiB.
+        /// Like 512MiB, 10GB or 1.5T; rounded up to a multiple of 4KiB.
         #[arg(long, value_parser = parse_volume_size)]
         size: u64,
         /// Where its space comes from.
@@ -125,9 +125,9 @@ pub(super) enum Verb {
     Resize {
         #[arg(add = Of::Volumes.candidates())]
         name: String,
-        /// A multiple of 4KiB, like 512MiB or 10GiB.
-        #[arg(long, value_parser = parse_volume_size)]
-        size: u64,
+        /// The new size, like 20GiB, or an increase, like +5G; rounded up to a multiple of 4KiB.
+        #[arg(long, value_parser = parse_new_size)]
+        size: NewSize,
         /// Shrink it even if data was written beyond the new end.
         #[arg(long)]
         discard_data: bool,
@@ -153,8 +153,8 @@ pub(super) enum Verb {
         /// IOs per second at most; 0 for no limit.
         #[arg(long, default_value_t = 0)]
         iops: u64,
-        /// Bytes per second at most, like 100MiB; 0 for no limit.
-        #[arg(long, default_value = "0", value_parser = parse_size)]
+        /// Bytes per second at most, like 100MB/s; 0 for no limit.
+        #[arg(long, default_value = "0", value_parser = parse_rate)]
         bandwidth: u64,
         /// Refuse if it is mapped to another client.
         #[arg(long)]
@@ -181,8 +181,8 @@ pub(super) enum Verb {
         /// IOs per second at most; 0 for no limit.
         #[arg(long, required_unless_present = "bandwidth")]
         iops: Option<u64>,
-        /// Bytes per second at most, like 100MiB; 0 for no limit.
-        #[arg(long, value_parser = parse_size)]
+        /// Bytes per second at most, like 100MB/s; 0 for no limit.
+        #[arg(long, value_parser = parse_rate)]
         bandwidth: Option<u64>,
     },
     /// Take it away from a client; returns when no IO with the old authorisation can happen any more.
@@ -355,11 +355,12 @@ async fn resize(
     tool: &Tool,
     session: &Session,
     name: String,
-    size: u64,
+    size: NewSize,
     discard_data: bool,
     args: ConfirmArgs,
 ) -> Result<(), Failure> {
     let before = find(session, Freshness::Linearizable, "resize", &name).await?.size_bytes;
+    let size = size.resolve(before);
     let (old, new) = (format_size(before), format_size(size));
     if size < before && !confirm(args, &format!("everything behind {new} of volume {name} ({old})"), &name)? {
         return Ok(());

@@ -85,7 +85,7 @@ pub(in crate::daemon) fn typed<T: DeserializeOwned>(table: &Table, source: &Sour
             }
             break;
         }
-        problems.push(Problem::at(source, &key, explain(message, path.len() > 1)));
+        problems.push(Problem::at(source, &key, explain(&key, message, path.len() > 1)));
         if remove(&mut rest, &path).is_none() {
             break;
         }
@@ -105,7 +105,7 @@ fn remove(value: &mut Value, path: &[&Segment]) -> Option<Value> {
     }
 }
 
-fn explain(message: &str, is_nested: bool) -> String {
+fn explain(key: &str, message: &str, is_nested: bool) -> String {
     if message.starts_with("unknown field") {
         let mut names = message.split('`').skip(1).step_by(2);
         let written = names.next().unwrap_or_default().to_lowercase();
@@ -128,6 +128,8 @@ fn explain(message: &str, is_nested: bool) -> String {
         return one_line(message);
     };
     let right = match expected {
+        "u64" if key.ends_with("_bytes") => "a whole number of bytes, or a size in quotes like \"16GiB\"",
+        "u64" if key.ends_with("_s") => "a whole number, not negative and without quotes, or a time like \"2min\"",
         "u16" | "u32" | "u64" | "usize" => "a whole number, not negative and without quotes",
         "a boolean" => "true or false, without quotes",
         "a string" | "path string" => "text in quotes",

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use pflex_common::mdm::MdmError;
+use pflex_common::{input::parse_rate, mdm::MdmError};
 use serde_json::Value;
 
-use crate::{notify::TestError, show};
+use crate::notify::TestError;
 
 /// Of one value. Names are shorter; a webhook's address may be long.
 const MOST_BYTES: usize = 2_048;
@@ -83,10 +83,19 @@ impl Given {
         }
     }
 
-    pub(crate) fn size(&self, name: &str) -> Result<u64, Refusal> {
+    /// A [`VolumeSize`](pflex_common::input::VolumeSize) or a [`NewSize`](pflex_common::input::NewSize).
+    pub(crate) fn size<S: std::str::FromStr<Err = String>>(&self, name: &str) -> Result<S, Refusal> {
+        self.parsed(name, str::parse)
+    }
+
+    /// In bytes per second.
+    pub(crate) fn rate(&self, name: &str) -> Result<u64, Refusal> {
+        self.parsed(name, parse_rate)
+    }
+
+    fn parsed<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, Refusal> {
         let text = self.text(name)?;
-        let why = || Refusal::Value(format!("`{name}` is “{text}”; write a whole number and a unit, like 10GiB"));
-        show::parse_size(&text).ok_or_else(why)
+        parse(&text).map_err(|why| Refusal::Value(format!("`{name}` is “{text}”; {why}")))
     }
 
     pub(crate) fn number<N: std::str::FromStr>(&self, name: &str) -> Result<N, Refusal> {
@@ -114,7 +123,7 @@ mod tests {
     fn wrong_values_are_named() {
         let given = Given::from_json(json!({"size": "x", "n": 5, "yes": true, "big": "9".repeat(3_000)})).unwrap();
         assert_eq!((given.number::<u32>("n").unwrap(), given.is("yes", "yes", "no").unwrap()), (5, true));
-        assert!(given.size("size").unwrap_err().to_string().contains("“x”"));
+        assert!(given.rate("size").unwrap_err().to_string().contains("“x”"));
         assert_eq!(given.text("none").unwrap_err().to_string(), "`none` is missing");
         assert_eq!(given.text("big").unwrap_err().to_string(), "`big` is too long");
         assert!(given.number::<u8>("size").is_err());

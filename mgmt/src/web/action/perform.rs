@@ -1,7 +1,8 @@
 //! Does an action, by a call that the viewer makes: what the cluster refuses to the viewer, the console cannot do either.
 
+use pflex_common::input::{NewSize, VolumeSize};
 use pflex_proto::pb::{
-    Access, ApproveSdcRequest, CreateVolumeRequest, DeleteRequest, DrainRequest, LimitMappingRequest,
+    Access, ApproveSdcRequest, CreateVolumeRequest, DeleteRequest, DrainRequest, LimitMappingRequest, ListRequest,
     MaintenanceRequest, MapVolumeRequest, MappingReply, RebalanceRequest, ResizeVolumeRequest, SetRebuildPolicyRequest,
     StartScrubRequest, TransferLeaderRequest, UnmapVolumeRequest, WhoAmIRequest, admin_client::AdminClient,
     cluster_client::ClusterClient, topology_client::TopologyClient, users_client::UsersClient, work_client::WorkClient,
@@ -25,10 +26,11 @@ pub(crate) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
     let caller = &viewer.caller;
     match action.verb {
         Verb::CreateVolume => {
-            let (name, pool, size_bytes) = (given.text("name")?, given.text("pool")?, given.size("size")?);
-            let request = CreateVolumeRequest { name: name.clone(), pool, size_bytes, ..Default::default() };
+            let (name, pool, size) = (given.text("name")?, given.text("pool")?, given.size::<VolumeSize>("size")?);
+            let request =
+                CreateVolumeRequest { name: name.clone(), pool, size_bytes: size.bytes, ..Default::default() };
             change!(caller, AdminClient.create_volume(request))?;
-            Ok(format!("Volume {name} was created."))
+            Ok(format!("Volume {name} was created.{}", sentence(size.note())))
         }
         Verb::MapVolume => {
             let (volume, sdc) = (given.text("volume")?, given.text("client")?);
@@ -46,17 +48,19 @@ pub(crate) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
         }
         Verb::LimitMapping => {
             let (volume, sdc) = (given.text("volume")?, given.text("client")?);
-            let (iops_limit, bandwidth_limit) = (Some(given.number("iops")?), Some(given.size("bandwidth")?));
+            let (iops_limit, bandwidth_limit) = (Some(given.number("iops")?), Some(given.rate("bandwidth")?));
             let said = format!("The limits of volume {volume} on {sdc} are in force.");
             let request = LimitMappingRequest { volume, sdc, iops_limit, bandwidth_limit, ..Default::default() };
             change!(caller, AdminClient.limit_mapping(request))?;
             Ok(said)
         }
         Verb::ResizeVolume => {
-            let (name, size_bytes) = (given.text("volume")?, given.size("size")?);
+            let (name, size) = (given.text("volume")?, given.size::<NewSize>("size")?);
+            let found = ask!(caller, AdminClient.list_volumes(ListRequest { stale: false, name: name.clone() }))?;
+            let size_bytes = size.resolve(found.volumes.first().map_or(0, |volume| volume.size_bytes));
             let request = ResizeVolumeRequest { name: name.clone(), size_bytes, ..Default::default() };
             change!(caller, AdminClient.resize_volume(request))?;
-            Ok(format!("Volume {name} has {} now.", crate::show::size(size_bytes)))
+            Ok(format!("Volume {name} has {} now.{}", crate::show::size(size_bytes), sentence(size.note())))
         }
         Verb::DeleteVolume => {
             let name = given.text("volume")?;
@@ -157,6 +161,11 @@ async fn drain(viewer: &Viewer, request: DrainRequest) -> Result<String, Refusal
         true => format!("It is being emptied: {} copies are left.{waits}", reply.copies_left),
         false => "It is not being emptied any more.".to_owned(),
     })
+}
+
+/// A note as a further sentence of a reply.
+fn sentence(note: Option<String>) -> String {
+    note.map(|note| format!(" {note}.")).unwrap_or_default()
 }
 
 /// What was taken away and may still be used somewhere.
