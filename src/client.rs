@@ -1,13 +1,19 @@
 //! The command line's conversation with the MDM: one client, the time a command may take, errors as [`Failure`]s.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pflex_common::{
     mdm::{Connection, MdmClient, MdmError, Patience, RequestId},
     net::{CertificateProblem, Endpoint},
 };
-use pflex_proto::status::{self, Reason};
-use tokio::sync::OnceCell;
+use pflex_proto::{
+    bearer::Bearer,
+    status::{self, Reason},
+};
+use tokio::sync::Mutex;
 use tonic::{Code, Response, Status};
 
 use crate::{
@@ -60,13 +66,20 @@ pub(crate) struct Session {
     mdm: MdmClient,
     timeout: Duration,
     trace: Trace,
-    /// Looked for once, before the first call.
-    logged_in: Arc<OnceCell<()>>,
+    login: Arc<Mutex<Login>>,
+}
+
+/// The result of the last lookup of the user's login.
+#[derive(Debug, Default)]
+struct Login {
+    token: Option<Bearer>,
+    /// A lookup that waited for an absent leader is not repeated at once.
+    next_lookup: Option<Instant>,
 }
 
 impl Session {
     pub(crate) fn new(members: Vec<Endpoint>, timeout: Duration, trace: Trace) -> Self {
-        Self { mdm: MdmClient::new(caller(), members), timeout, trace, logged_in: Arc::default() }
+        Self { mdm: MdmClient::new(caller(), members), timeout, trace, login: Arc::default() }
     }
 
     /// With all members that are known.
@@ -94,15 +107,20 @@ impl Session {
     }
 
     /// Says who calls, if this user has a key or is logged in to this cluster.
+    ///
+    /// Runs before every call: an import or a `--watch` outlives its access token, and any other command may replace that.
     async fn log_in(&self) -> Result<(), Failure> {
-        let looked = self.logged_in.get_or_try_init(async || {
-            let token = logins::token(&self.mdm, self.patience()).await?;
-            if token.is_some() {
-                self.mdm.set_token(token.as_ref()).await;
-            }
-            Ok(())
-        });
-        looked.await.copied()
+        let mut login = self.login.lock().await;
+        let started = Instant::now();
+        if login.next_lookup.is_some_and(|next| started < next) {
+            return Ok(());
+        }
+        let token = logins::token(&self.mdm, self.patience()).await?;
+        if token.is_some() && token != login.token {
+            self.mdm.set_token(token.as_ref()).await;
+        }
+        *login = Login { token, next_lookup: Some(Instant::now() + started.elapsed()) };
+        Ok(())
     }
 
     /// The client itself, for logging in and out.
