@@ -22,6 +22,11 @@ const MOST_REPLY_BYTES: u32 = 64 << 10;
 
 /// Returns whether the server at `address` would open `export`.
 pub(crate) fn is_open(address: SocketAddr, export: &str) -> io::Result<bool> {
+    refusal(address, export).map(|refusal| refusal.is_none())
+}
+
+/// The message with which the server at `address` refuses `export`; none if it would open it.
+pub(crate) fn refusal(address: SocketAddr, export: &str) -> io::Result<Option<String>> {
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
@@ -35,15 +40,15 @@ pub(crate) fn is_open(address: SocketAddr, export: &str) -> io::Result<bool> {
     wish.extend(export.as_bytes());
     wish.extend(0_u16.to_be_bytes()); // no further information is asked for
     send_option(&mut stream, OPT_INFO, &wish)?;
-    let open = loop {
+    let refusal = loop {
         match read_reply(&mut stream)? {
-            REP_ACK => break true,
-            kind if kind & REP_ERROR != 0 => break false,
+            (REP_ACK, _) => break None,
+            (kind, message) if kind & REP_ERROR != 0 => break Some(String::from_utf8_lossy(&message).into_owned()),
             _ => {} // information about the export, before the ACK
         }
     };
     send_option(&mut stream, OPT_ABORT, &[])?;
-    Ok(open)
+    Ok(refusal)
 }
 
 fn send_option(stream: &mut TcpStream, option: u32, data: &[u8]) -> io::Result<()> {
@@ -54,8 +59,8 @@ fn send_option(stream: &mut TcpStream, option: u32, data: &[u8]) -> io::Result<(
     stream.write_all(&message)
 }
 
-/// Reads one reply and returns its type.
-fn read_reply(stream: &mut TcpStream) -> io::Result<u32> {
+/// Reads one reply and returns its type and payload.
+fn read_reply(stream: &mut TcpStream) -> io::Result<(u32, Vec<u8>)> {
     let mut header = [0; 20];
     stream.read_exact(&mut header)?;
     let word = |at: usize| u32::from_be_bytes(header[at..at + 4].try_into().expect("four bytes"));
@@ -64,8 +69,9 @@ fn read_reply(stream: &mut TcpStream) -> io::Result<u32> {
     if magic != REPLY_MAGIC || length > MOST_REPLY_BYTES {
         return Err(io::Error::other("its reply is no NBD"));
     }
-    io::copy(&mut stream.take(length.into()), &mut io::sink())?;
-    Ok(word(12))
+    let mut payload = vec![0; length as usize];
+    stream.read_exact(&mut payload)?;
+    Ok((word(12), payload))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::net::Endpoint;
+use pflex_common::{net::Endpoint, volume_key::is_key_refusal};
 use pflex_proto::pb::{Addresses, Volume, admin_client::AdminClient};
 
 use crate::{
@@ -48,13 +48,18 @@ async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Resu
     if nbd.is_empty() && management.is_empty() {
         return Ok(Some(format!("{sdc} has not registered")));
     }
+    // Waiting does not help a client that lacks the key.
+    let locked = |why: &str| Failure::new(Exit::Conflict, format!("{what}: it is mapped, but {sdc} refuses it: {why}"));
     // Its loopback address is not ours: nobody would answer there, or another client.
     let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
     let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
     if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(is_only_way) {
         return Ok(match probe::client(endpoint, ANSWER).await {
-            Answer::Serves(stats) if stats.volumes.iter().any(|served| served.volume_id == volume.id) => None,
-            Answer::Serves(_) => Some(format!("{sdc} does not serve it")),
+            Answer::Serves(stats) => match stats.volumes.iter().find(|served| served.volume_id == volume.id) {
+                Some(served) if served.key_error.is_empty() => None,
+                Some(served) => return Err(locked(&served.key_error)),
+                None => Some(format!("{sdc} does not serve it")),
+            },
             Answer::Nobody | Answer::Silent | Answer::Unreachable => {
                 Some(format!("{sdc} does not answer at {management}"))
             }
@@ -64,9 +69,10 @@ async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Resu
         return Ok(Some(format!("{sdc} cannot be reached at {nbd} from here")));
     };
     // Blocks for a second at most; nothing else runs in this process meanwhile.
-    Ok(match nbd_probe::is_open(address, &volume.name) {
-        Ok(true) => None,
-        Ok(false) => Some(format!("{sdc} does not serve it")),
+    Ok(match nbd_probe::refusal(address, &volume.name) {
+        Ok(None) => None,
+        Ok(Some(why)) if is_key_refusal(&why) => return Err(locked(&why)),
+        Ok(Some(why)) => Some(format!("{sdc} does not serve it ({why})")),
         Err(_) => Some(format!("{sdc} does not answer at {nbd}")),
     })
 }
