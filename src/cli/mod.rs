@@ -284,6 +284,8 @@ impl Tool {
             .build()
             .map_err(|error| Failure::io("start the runtime", error))?;
         let outcome = self.trace.of(Cli::command, || runtime.block_on(verb(&self)));
+        // An interrupted transfer may leave a thread that blocks on a pipe, and dropping the runtime would wait for it.
+        runtime.shutdown_background();
         // With several clusters about, nobody answers perhaps because another one was meant.
         outcome.map_err(|failure| match failure.exit() {
             Exit::Unreachable => failure.also(self.target.chosen()),

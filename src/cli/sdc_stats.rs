@@ -1,6 +1,8 @@
 //! `pflex sdc stats`: what the storage clients themselves say of the volumes mapped to them, at their management ports.
 
-use pflex_proto::pb::{SdcRow, VolumeStats, admin_client::AdminClient};
+use std::time::Duration;
+
+use pflex_proto::pb::{ListRequest, SdcRow, VolumeStats, admin_client::AdminClient};
 
 use super::{
     Tool,
@@ -9,12 +11,15 @@ use super::{
     view::ViewArgs,
 };
 use crate::{
-    client::{Session, ask},
+    client::{Freshness, Session, ask},
     error::Failure,
     output::{Document, Record, Value},
-    probe,
+    probe::{self, Answer},
     units::format_size,
 };
+
+/// For a client to say what it serves.
+const PROBE: Duration = Duration::from_millis(500);
 
 pub(super) async fn show(tool: &Tool, session: &Session, sdc: Option<String>, view: &ViewArgs) -> Result<(), Failure> {
     view.show(tool, async || {
@@ -25,6 +30,17 @@ pub(super) async fn show(tool: &Tool, session: &Session, sdc: Option<String>, vi
         Ok(Document::List("mappings", answers.into_iter().flatten().collect()))
     })
     .await
+}
+
+/// How many NBD connections have a volume open in a client; none if the client does not answer or does not serve it.
+pub(super) async fn connections(session: &Session, volume: &str, sdc: &str) -> Option<u32> {
+    let request = ListRequest { stale: true, name: sdc.to_owned() };
+    let reply = ask!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
+    let component = reply.sdcs.into_iter().next()?.component?;
+    let endpoint = component.addresses?.management.parse().ok()?;
+    let Answer::Serves(stats) = probe::client(endpoint, PROBE).await else { return None };
+    let id = pflex_proto::reference::id_of(volume);
+    Some(stats.volumes.iter().find(|row| row.name == volume || Some(row.volume_id) == id)?.connections)
 }
 
 async fn of_client(row: &SdcRow) -> Vec<Record> {

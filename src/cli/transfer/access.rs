@@ -7,9 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::tls;
+use pflex_common::{tls, volume_key::is_key_refusal};
 use pflex_proto::{
-    pb::{Access, MapVolumeRequest, Sdc, SdcRow, UnmapVolumeRequest, Volume, admin_client::AdminClient},
+    pb::{Access, Sdc, SdcRow, Volume, admin_client::AdminClient},
     reference::by_id,
 };
 use tokio::net::{TcpStream, UnixStream};
@@ -21,10 +21,10 @@ use tokio_rustls::{
     },
 };
 
-use super::{FRESH, interruptible, nbd::Disk};
+use super::{FRESH, mapping, nbd::Disk};
 use crate::{
     cli::{complete::Of, names::one},
-    client::{Session, ask, change},
+    client::{Session, ask},
     error::{Exit, Failure},
 };
 
@@ -87,26 +87,19 @@ impl<'a> Client<'a> {
         since: Option<&Volume>,
         work: impl AsyncFnOnce(&mut Disk) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let temporary = snapshot.mappings.iter().all(|mapping| mapping.sdc_id != self.sdc.id);
-        if temporary {
-            self.map(snapshot, Access::ReadOnly).await?;
-        }
-        let outcome = interruptible(async { work(&mut self.open(snapshot, since).await?).await }).await;
-        if temporary && let Err(failure) = unmap(self.session, snapshot, self.sdc.id).await {
-            eprintln!("warning: {failure}");
-        }
-        outcome
+        let read = async { work(&mut self.open(snapshot, since).await?).await };
+        self.while_mapped(snapshot, Access::ReadOnly, read).await
     }
 
-    pub(super) async fn map(&self, volume: &Volume, access: Access) -> Result<Volume, Failure> {
-        let what = format!("map {} to {}", volume.name, self.sdc.name);
-        let request = MapVolumeRequest {
-            volume: by_id(volume.id),
-            sdc: by_id(self.sdc.id),
-            access: access.into(),
-            ..Default::default()
-        };
-        Ok(change!(self.session, &what, AdminClient.map_volume(request))?.volume.unwrap_or_default())
+    /// Runs `work` while the volume is mapped to this client. A signal ends it with a failure.
+    pub(super) async fn while_mapped<T>(
+        &self,
+        volume: &Volume,
+        access: Access,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        // Boxed, because the futures of a transfer are large and would be copied at each level.
+        mapping::while_mapped(self.session, (volume, &self.sdc), access, Box::pin(work)).await
     }
 
     /// Waits until the client serves this very volume with its present size.
@@ -116,6 +109,7 @@ impl<'a> Client<'a> {
             match tokio::time::timeout(limit, self.connect(volume, since)).await.unwrap_or_else(|late| Err(late.into()))
             {
                 Ok(disk) => return Ok(disk),
+                Err(error) if is_key_refusal(&error.to_string()) => return Err(self.failure(error)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound && started.elapsed() < limit => {
                     tokio::time::sleep(PAUSE).await
                 }
@@ -147,11 +141,6 @@ impl<'a> Client<'a> {
         }
         Err(io::Error::new(io::ErrorKind::NotFound, format!("it serves another volume as {}", volume.name)))
     }
-}
-
-pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Result<(), Failure> {
-    let request = UnmapVolumeRequest { request: None, volume: by_id(volume.id), sdc: by_id(sdc) };
-    change!(session, &format!("unmap {}", volume.name), AdminClient.unmap_volume(request)).map(drop)
 }
 
 /// The files have the names that qemu and libnbd use.

@@ -1,14 +1,19 @@
 //! Commands that move the data of volumes: `snapshot diff`, `volume export` and `volume import`.
 //!
-//! The command line has no data path of its own. It maps the volume to a storage client for the time being (`access`) and speaks
-//! NBD with that (`nbd`), so tokens, limits and encryption apply as to any application. `stream` is the format of the files.
+//! The command line has no data path of its own. It maps the volume to a storage client (`access`) for the time being (`mapping`)
+//! and speaks NBD with that (`nbd`), so tokens, limits and encryption apply as to any application. `stream` is the format of the
+//! files.
 
 mod access;
+mod chain;
 pub(super) mod diff;
 pub(super) mod export;
 pub(super) mod import;
+mod mapping;
 mod nbd;
+mod signals;
 mod stream;
+mod unfinished;
 
 use std::{
     io::{self, IsTerminal as _},
@@ -16,7 +21,6 @@ use std::{
 };
 
 use pflex_proto::pb::Volume;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::snapshot;
 use crate::{
@@ -46,17 +50,6 @@ async fn base_of(session: &Session, newer: &Volume, name: &str) -> Result<Volume
     }
     Err(Failure::new(Exit::Conflict, format!("snapshots {name} and {} share no data", newer.name))
         .remedy("compare snapshots of one volume, or of a volume and its clones"))
-}
-
-/// Turns SIGINT and SIGTERM into a failure, so that the caller cleans up.
-async fn interruptible<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let mut terminate = signal(SignalKind::terminate()).map_err(|error| Failure::io("listen for signals", error))?;
-    tokio::select! {
-        outcome = work => return outcome,
-        _ = tokio::signal::ctrl_c() => {}
-        _ = terminate.recv() => {}
-    }
-    Err(Failure::new(Exit::Failed, "interrupted"))
 }
 
 /// A percentage on a terminal, once a second. The next line overwrites it.

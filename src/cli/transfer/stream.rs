@@ -48,6 +48,11 @@ pub(super) struct Origin {
     pub(super) id: String,
 }
 
+/// The error for a file of another format, with its first bytes.
+#[derive(Debug, thiserror::Error)]
+#[error("it was not written by `pflex volume export`")]
+pub(super) struct Foreign(pub(super) [u8; 8]);
+
 /// A range of the volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Record {
@@ -121,8 +126,9 @@ pub(super) struct Reader<R> {
 impl<R: AsyncRead + Unpin> Reader<R> {
     pub(super) async fn begin(input: R) -> io::Result<(Self, Header)> {
         let mut reader = Self { input, digest: Context::new(&SHA256), position: 0, rest: 0..0 };
-        if reader.take().await? != MAGIC {
-            return Err(io::Error::other("it was not written by `pflex volume export`"));
+        let magic = reader.take().await?;
+        if magic != MAGIC {
+            return Err(io::Error::other(Foreign(magic)));
         }
         let version = u32::from_le_bytes(reader.take().await?);
         if version != VERSION {

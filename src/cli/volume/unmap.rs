@@ -7,19 +7,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_proto::pb::{ListRequest, MappingReply, UnmapVolumeRequest, admin_client::AdminClient};
+use pflex_proto::pb::{MappingReply, UnmapVolumeRequest, admin_client::AdminClient};
 
 use super::{Tool, print};
 use crate::{
-    client::{Freshness, Session, ask, change},
+    cli::sdc_stats::connections,
+    client::{Session, change},
     confirm::ask_whether,
     error::{Exit, Failure},
-    probe::{self, Answer},
     units::format_duration,
 };
-
-/// For a client to say what it serves.
-const PROBE: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(
     tool: &Tool,
@@ -56,17 +53,6 @@ async fn let_go(session: &Session, volume: &str, sdc: &str) -> Result<bool, Fail
     }
     eprintln!("warning: {what}");
     Ok(true)
-}
-
-/// As the client says; none if it does not answer, and then nothing can be open.
-async fn connections(session: &Session, volume: &str, sdc: &str) -> Option<u32> {
-    let request = ListRequest { stale: true, name: sdc.to_owned() };
-    let reply = ask!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
-    let component = reply.sdcs.into_iter().next()?.component?;
-    let endpoint = component.addresses?.management.parse().ok()?;
-    let Answer::Serves(stats) = probe::client(endpoint, PROBE).await else { return None };
-    let id = pflex_proto::reference::id_of(volume);
-    Some(stats.volumes.iter().find(|row| row.name == volume || Some(row.volume_id) == id)?.connections)
 }
 
 /// Returns when no server admits any more what was admitted before, or fails when that takes too long. `done` says what

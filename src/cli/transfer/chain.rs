@@ -1,0 +1,150 @@
+//! The files of an import: each is a difference to the one before, and there may be any number of them.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+};
+
+use pflex_mdm::state::limits::MAX_SNAPSHOTS_PER_VOLUME;
+use tokio::io::{AsyncRead, BufReader};
+
+use super::stream::{Foreign, Header, MAX_RECORD, Reader};
+use crate::error::{Exit, Failure};
+
+/// Snapshots kept of a chain that has more than a volume can have. The rest of the limit is left for new snapshots.
+const KEPT_OF_LONG_CHAIN: usize = 100;
+
+type Input = Reader<BufReader<Box<dyn AsyncRead + Unpin>>>;
+
+/// One export, whose header was read.
+pub(super) struct Link {
+    /// Names it in errors.
+    pub(super) what: String,
+    pub(super) header: Header,
+    /// Whether the new volume gets this export's snapshot.
+    pub(super) is_kept: bool,
+    path: PathBuf,
+    /// Only of a pipe. A file is opened again in its turn, so a long chain needs no more descriptors than a short one.
+    input: Option<Input>,
+}
+
+/// Reads all headers, and checks that they form a chain. `name` is the volume to make, for messages.
+pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<Link>, Failure> {
+    let mut chain: Vec<Link> = Vec::new();
+    for path in files {
+        let is_stdin = path == Path::new("-");
+        let what = if is_stdin { "import the standard input".to_owned() } else { format!("import {}", path.display()) };
+        let (input, header) = open(&path).await.map_err(|error| unreadable(&what, name, error))?;
+        if let Some(before) = chain.last().map(|link| &link.header.snapshot)
+            && header.since.as_ref().is_none_or(|base| base.id != before.id)
+        {
+            let why = format!("{what}: it is no difference to {}, which comes before it", before.name);
+            return Err(Failure::new(Exit::Conflict, why).remedy("name all files of the chain, the oldest first"));
+        }
+        let input = (is_stdin || !path.is_file()).then_some(input);
+        chain.push(Link { what, header, is_kept: false, path, input });
+    }
+    let (kept, dropped) = kept(&chain.iter().map(Link::snapshot_name).collect::<Vec<_>>());
+    if dropped > 0 {
+        eprintln!(
+            "warning: a volume has at most {MAX_SNAPSHOTS_PER_VOLUME} snapshots; all data is imported, with the newest \
+             {KEPT_OF_LONG_CHAIN} snapshots and without the {dropped} before them"
+        );
+    }
+    kept.into_iter().for_each(|index| chain[index].is_kept = true);
+    Ok(chain)
+}
+
+impl Link {
+    /// The part after the `@`.
+    pub(super) fn snapshot_name(&self) -> &str {
+        self.header.snapshot.name.rsplit('@').next().unwrap_or_default()
+    }
+
+    /// The stream, positioned at its first record.
+    pub(super) async fn records(&mut self) -> Result<Input, Failure> {
+        if let Some(input) = self.input.take() {
+            return Ok(input);
+        }
+        let (input, header) = open(&self.path).await.map_err(|error| Failure::io(&self.what, error))?;
+        if header != self.header {
+            return Err(Failure::new(Exit::Conflict, format!("{}: it was replaced during the import", self.what)));
+        }
+        Ok(input)
+    }
+}
+
+/// The positions whose snapshots are taken, and how many names are dropped for the limit. Backups that rotate their names have
+/// the same one several times in a chain; the newest counts.
+fn kept(names: &[&str]) -> (Vec<usize>, usize) {
+    let mut seen = BTreeSet::new();
+    let mut newest_first: Vec<usize> = (0..names.len()).rev().filter(|index| seen.insert(names[*index])).collect();
+    if newest_first.len() > MAX_SNAPSHOTS_PER_VOLUME {
+        newest_first.truncate(KEPT_OF_LONG_CHAIN);
+    }
+    let dropped = seen.len() - newest_first.len();
+    (newest_first, dropped)
+}
+
+async fn open(path: &Path) -> io::Result<(Input, Header)> {
+    let input: Box<dyn AsyncRead + Unpin> = match path == Path::new("-") {
+        true => Box::new(tokio::io::stdin()),
+        false => Box::new(tokio::fs::File::open(path).await?),
+    };
+    Reader::begin(BufReader::with_capacity(MAX_RECORD as usize, input)).await
+}
+
+/// For a file of another format, says which tool takes it.
+fn unreadable(what: &str, name: &str, error: io::Error) -> Failure {
+    let Some(foreign @ Foreign(magic)) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
+        return Failure::io(what, error);
+    };
+    let convert = |format: &str| {
+        format!(
+            "run `pflex volume create {name} --size SIZE` and `pflex volume map {name} CLIENT --wait`, then on that \
+             client's host `qemu-img convert -n -f {format} -O raw FILE nbd://127.0.0.1:8005/{name}`"
+        )
+    };
+    let decompress = |tool: &str| {
+        format!("it is compressed, so use `{tool} -dc FILE | pflex volume import {name}` if it is an export")
+    };
+    let remedy = match magic {
+        [b'Q', b'F', b'I', 0xfb, ..] => format!("it is a qcow2 image, so {}", convert("qcow2")),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => decompress("zstd"),
+        [0x1f, 0x8b, ..] => decompress("gzip"),
+        [0xfd, b'7', b'z', b'X', b'Z', ..] => decompress("xz"),
+        _ => format!("for a raw disk image, {}", convert("raw")),
+    };
+    Failure::new(Exit::Failed, format!("{what}: {foreign}")).remedy(remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_snapshot_of_each_name_is_kept_as_far_as_the_limit_allows() {
+        assert_eq!(kept(&["full", "mon", "tue", "mon"]), (vec![3, 2, 0], 0));
+        let names: Vec<String> = (0..127).map(|hour| format!("h{hour}")).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        assert_eq!(kept(&names[..126]), ((0..126).rev().collect(), 0));
+        assert_eq!(kept(&names), ((27..127).rev().collect(), 27));
+    }
+
+    #[tokio::test]
+    async fn a_file_of_another_format_is_answered_with_the_command_for_it() {
+        for (start, command) in [
+            (&b"QFI\xfb"[..], "`qemu-img convert -n -f qcow2 -O raw FILE nbd://127.0.0.1:8005/db`"),
+            (b"", "`qemu-img convert -n -f raw -O raw FILE nbd://127.0.0.1:8005/db`"),
+            (b"\x28\xb5\x2f\xfd", "`zstd -dc FILE | pflex volume import db`"),
+            (b"\x1f\x8b", "`gzip -dc FILE"),
+            (b"\xfd7zXZ", "`xz -dc FILE"),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(file.path(), [start, &[0; 512]].concat()).unwrap();
+            let said = read(vec![file.path().to_owned()], "db").await.err().unwrap().to_string();
+            assert!(said.contains(command), "{said}");
+        }
+    }
+}

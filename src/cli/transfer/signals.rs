@@ -1,0 +1,47 @@
+//! Turns the signals that end a command into a failure, so that the command can clean up.
+
+use std::future::pending;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::error::{Exit, Failure};
+
+/// SIGINT, SIGTERM and SIGHUP, queued from the moment of [`Signals::listen`].
+pub(super) struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+    /// None under `nohup`: a handler would end the command that was started to survive a hangup.
+    hangup: Option<Signal>,
+}
+
+impl Signals {
+    pub(super) fn listen() -> Result<Self, Failure> {
+        let listen = |kind| signal(kind).map_err(|error| Failure::io("listen for signals", error));
+        let hangup = (!is_ignored(SignalKind::hangup())).then(|| listen(SignalKind::hangup())).transpose()?;
+        Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())?, hangup })
+    }
+
+    /// Runs `work` until it ends or a signal arrives.
+    pub(super) async fn interrupt<T>(&mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let hangup = async {
+            match &mut self.hangup {
+                Some(hangup) => hangup.recv().await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            outcome = work => return outcome,
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+            _ = hangup => {}
+        }
+        Err(Failure::new(Exit::Failed, "interrupted"))
+    }
+}
+
+/// Reads the mask from `/proc`, because `sigaction` would need `unsafe`.
+fn is_ignored(kind: SignalKind) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| (mask >> (kind.as_raw_value() - 1)) & 1 == 1)
+}
