@@ -2,9 +2,10 @@
 
 use clap::Subcommand;
 use pflex_common::clock::wall_ms;
+use pflex_mdm::state::model;
 use pflex_proto::pb::{
-    AssignScheduleRequest, DeleteRequest, DeleteScheduleRequest, ListRequest, Schedule, SetScheduleRequest,
-    snapshots_client::SnapshotsClient,
+    AssignScheduleRequest, Calendar, DeleteRequest, DeleteScheduleRequest, ListRequest, Schedule, SchedulePreview,
+    SetScheduleRequest, snapshots_client::SnapshotsClient,
 };
 
 use super::{
@@ -16,11 +17,14 @@ use super::{
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::ConfirmArgs,
-    error::Failure,
+    confirm::{ConfirmArgs, confirm_to},
+    error::{Exit, Failure},
     output::{Record, Value},
     units::parse_duration,
 };
+
+const DAY_MINUTES: u32 = 24 * 60;
+const FRESH: Freshness = Freshness::Linearizable;
 
 #[derive(clap::Args, Debug)]
 #[command(arg_required_else_help = true)]
@@ -34,12 +38,15 @@ pub(super) struct Args {
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
     /// Make a schedule. `schedule assign` puts volumes on it.
-    #[command(after_help = "Example:\n  pflex schedule create hourly --every 1h --keep 24,7,4")]
+    #[command(after_help = "Examples:\n  pflex schedule create hourly --every 1h --keep 24,7,4\n  \
+                            pflex schedule create nightly --at 02:30 --on mon-fri --timezone Europe/Berlin --keep 10")]
     Create {
         name: String,
-        /// Whole minutes, like 15m, 1h or 1d.
-        #[arg(long, value_name = "TIME", value_parser = parse_minutes)]
-        every: u32,
+        /// Whole minutes, like 15m, 1h or 1d [default with --at or --on: 1d].
+        #[arg(long, value_name = "TIME", value_parser = parse_minutes, required_unless_present_any = ["at", "on"])]
+        every: Option<u32>,
+        #[command(flatten)]
+        calendar: CalendarArgs,
         /// How many snapshots stay, by level. With 24,7 every 24th is of the second level, and 7 of those stay.
         #[arg(long, required = true, value_delimiter = ',', value_name = "N,...")]
         keep: Vec<u32>,
@@ -47,17 +54,25 @@ pub(super) enum Verb {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Change its interval or retention. Snapshots that are too many then go with the next one.
+    /// Change its interval, time or retention. If snapshots would be deleted for that, it lists them and asks.
     #[command(after_help = "Example:\n  pflex schedule set hourly --keep 48")]
     Set {
         #[arg(add = Of::Schedules.candidates())]
         name: String,
         /// Whole minutes, like 15m, 1h or 1d.
-        #[arg(long, value_name = "TIME", value_parser = parse_minutes, required_unless_present = "keep")]
+        #[arg(long, value_name = "TIME", value_parser = parse_minutes)]
+        #[arg(required_unless_present_any = ["keep", "at", "on", "timezone", "any_time"])]
         every: Option<u32>,
+        #[command(flatten)]
+        calendar: CalendarArgs,
+        /// Remove its time of day, weekdays and time zone.
+        #[arg(long, conflicts_with_all = ["at", "on", "timezone"])]
+        any_time: bool,
         /// How many snapshots stay, by level.
         #[arg(long, value_delimiter = ',', value_name = "N,...")]
         keep: Option<Vec<u32>>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// List the schedules.
     #[command(after_help = "Example:\n  pflex schedule list")]
@@ -97,24 +112,67 @@ pub(super) enum Verb {
     },
 }
 
+#[derive(clap::Args, Debug)]
+pub(super) struct CalendarArgs {
+    /// The time of day. Shorter intervals count from it.
+    #[arg(long, value_name = "HH:MM")]
+    at: Option<String>,
+    /// Only on these weekdays, like sun, mon,thu or mon-fri.
+    #[arg(long, value_name = "DAYS")]
+    on: Option<String>,
+    /// The time zone of --at and --on, like Europe/Berlin [default: UTC].
+    #[arg(long, alias = "time-zone", value_name = "ZONE")]
+    timezone: Option<String>,
+}
+
+impl CalendarArgs {
+    /// `old` with the parts that were given, spelled as the MDM spells them; none if no part was given.
+    fn over(self, old: Option<Calendar>) -> Result<Option<Calendar>, Failure> {
+        let (Self { at, on, timezone }, old) = (self, old.unwrap_or_default());
+        if at.is_none() && on.is_none() && timezone.is_none() {
+            return Ok(None);
+        }
+        let (at, on, zone) = (at.unwrap_or(old.at), on.unwrap_or(old.on), timezone.unwrap_or(old.time_zone));
+        let new = model::Calendar::parse(&at, &on, &zone).map_err(|why| Failure::new(Exit::Usage, why))?;
+        Ok(Some(Calendar { at: new.at(), on: new.on(), time_zone: new.time_zone }))
+    }
+}
+
 pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
     let session = tool.session()?;
     let changed = match verb {
-        Verb::Create { name, every, keep, if_not_exists } => {
-            let same = |now: Schedule| now.every_minutes == every && now.keep == keep;
+        Verb::Create { name, every, calendar, keep, if_not_exists } => {
+            let (every_minutes, calendar) = (every.unwrap_or(DAY_MINUTES), calendar.over(None)?);
+            let same =
+                |now: Schedule| now.every_minutes == every_minutes && now.keep == keep && now.calendar == calendar;
             if !(if_not_exists && find(&session, &name).await.is_ok_and(same)) {
-                let schedule = name.clone();
-                let request =
-                    SetScheduleRequest { request: None, schedule, every_minutes: every, keep, must_be_new: true };
-                change!(session, &format!("create schedule {name}"), SnapshotsClient.set_schedule(request))?;
+                let (what, schedule) = (format!("create schedule {name}"), name.clone());
+                let request = SetScheduleRequest {
+                    schedule,
+                    every_minutes,
+                    keep,
+                    calendar,
+                    must_be_new: true,
+                    ..Default::default()
+                };
+                preview(&session, &what, &request).await?;
+                change!(session, &what, SnapshotsClient.set_schedule(request))?;
             }
             name
         }
-        Verb::Set { name, every, keep } => {
+        Verb::Set { name, every, calendar, any_time, keep, confirm } => {
             let now = find(&session, &name).await?;
-            let (every_minutes, keep) = (every.unwrap_or(now.every_minutes), keep.unwrap_or(now.keep));
-            let request = SetScheduleRequest { schedule: name.clone(), every_minutes, keep, ..Default::default() };
-            change!(session, &format!("change schedule {name}"), SnapshotsClient.set_schedule(request))?;
+            let request = SetScheduleRequest {
+                schedule: name.clone(),
+                every_minutes: every.unwrap_or(now.every_minutes),
+                keep: keep.unwrap_or_else(|| now.keep.clone()),
+                remove_calendar: any_time && now.calendar.is_some(),
+                calendar: calendar.over(now.calendar.clone())?,
+                ..Default::default()
+            };
+            if !set(&session, &now, request, confirm).await? {
+                return Ok(());
+            }
             name
         }
         Verb::Assign { name, volumes } => {
@@ -127,6 +185,58 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Delete { name, confirm } => return object::remove::<Schedules>(&session, &name, confirm).await,
     };
     object::print::<Schedules>(tool, &session, &changed).await
+}
+
+/// Returns whether the schedule was changed. Only a change that deletes snapshots must be confirmed.
+async fn set(
+    session: &Session,
+    now: &Schedule,
+    request: SetScheduleRequest,
+    mut args: ConfirmArgs,
+) -> Result<bool, Failure> {
+    let what = format!("change schedule {}", now.name);
+    let is_same = (now.every_minutes, &now.keep) == (request.every_minutes, &request.keep);
+    let action = match preview(session, &what, &request).await? {
+        Some(SchedulePreview { deleted_snapshots, deleted_count: count @ 1.. }) => {
+            eprintln!("these snapshots will be deleted when the next ones have been taken:");
+            deleted_snapshots.iter().for_each(|name| eprintln!("  {name}"));
+            if let more @ 1.. = count.saturating_sub(deleted_snapshots.len() as u64) {
+                eprintln!("  and {more} more");
+            }
+            format!("{what} and delete {count} of its snapshots")
+        }
+        None if !is_same => {
+            eprintln!(
+                "warning: the MDM leader runs an older release, which may delete old snapshots after this change"
+            );
+            args.yes = true;
+            what.clone()
+        }
+        Some(_) | None => {
+            args.yes = true;
+            what.clone()
+        }
+    };
+    if !confirm_to(args, &action, &now.name)? {
+        return Ok(false);
+    }
+    change!(session, &what, SnapshotsClient.set_schedule(request)).map(|_| true)
+}
+
+/// None from a leader of release 0.3.0. That one would silently drop a calendar, so a request with one is refused here.
+async fn preview(
+    session: &Session,
+    what: &str,
+    request: &SetScheduleRequest,
+) -> Result<Option<SchedulePreview>, Failure> {
+    match ask!(session, what, FRESH, SnapshotsClient.preview_schedule(request.clone())) {
+        Err(failure) if failure.is_of_an_unknown_method() => match request.calendar {
+            Some(_) => Err(Failure::new(Exit::Conflict, format!("cannot {what}: the MDM leader knows no time of day"))
+                .remedy("upgrade all MDMs first")),
+            None => Ok(None),
+        },
+        answer => answer.map(Some),
+    }
 }
 
 async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Result<(), Failure> {
@@ -142,8 +252,8 @@ async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Resu
 }
 
 async fn find(session: &Session, name: &str) -> Result<Schedule, Failure> {
-    let (what, fresh) = (format!("find schedule {name}"), Freshness::Linearizable);
-    only(ask!(session, &what, fresh, SnapshotsClient.list_schedules(one(fresh, name)))?.schedules, "schedule", name)
+    let what = format!("find schedule {name}");
+    only(ask!(session, &what, FRESH, SnapshotsClient.list_schedules(one(FRESH, name)))?.schedules, "schedule", name)
 }
 
 struct Schedules;
@@ -171,6 +281,8 @@ impl Kind for Schedules {
 fn record(schedule: Schedule) -> Record {
     let mut volumes: Vec<String> = schedule.volumes.into_values().collect();
     volumes.sort();
+    let Calendar { at, on, time_zone } = schedule.calendar.unwrap_or_default();
+    let unless_empty = |text: String| Some(text).filter(|text| !text.is_empty());
     Record::new(&schedule.name)
         .column("name", "NAME", &schedule.name)
         .wide("id", "ID", schedule.id)
@@ -178,6 +290,11 @@ fn record(schedule: Schedule) -> Record {
         .column("keep", "KEEP", schedule.keep)
         .column("next_at", "NEXT", Value::Time(wall_ms() + schedule.next_in_ms))
         .column("volumes", "VOLUMES", volumes)
+        .column("at", "AT", unless_empty(at))
+        .column("on", "ON", unless_empty(on))
+        .column("time_zone", "TIME ZONE", unless_empty(time_zone))
+        .column("state", "STATE", if schedule.failure.is_empty() { "ok" } else { "failing" })
+        .detail("failure", "FAILURE", unless_empty(schedule.failure))
 }
 
 fn parse_minutes(text: &str) -> Result<u32, String> {

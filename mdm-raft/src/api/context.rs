@@ -19,7 +19,7 @@ use tonic::{Status, service::Interceptor};
 
 use super::{
     convert::Heard, cuts::Servers, dry_run, error, gate, guesses::Guesses, map::MapFeed, promotion::Freezes,
-    refusals::Refusals, switch::Switch, witnesses::Witnesses,
+    refusals::Refusals, schedules::Schedules, switch::Switch, witnesses::Witnesses,
 };
 use crate::{
     command::{Answer, Body, Command, FIRST_VERSION, Request},
@@ -74,6 +74,7 @@ struct Inner {
     witnesses: Witnesses,
     refusals: Refusals,
     servers: Servers,
+    schedules: Schedules,
     guesses: Mutex<Guesses>,
     switch: Mutex<Switch>,
     /// From which a request that comes again gets the same random numbers; this process's own.
@@ -107,6 +108,7 @@ impl Api {
             witnesses,
             refusals: Refusals::default(),
             servers: Servers::default(),
+            schedules: Schedules::default(),
             guesses: Mutex::default(),
             switch: Mutex::default(),
             salt: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
@@ -165,6 +167,10 @@ impl Api {
     /// What the servers have said of layers, if this member leads.
     pub(super) fn servers(&self) -> &Servers {
         &self.0.servers
+    }
+
+    pub(super) fn schedules(&self) -> &Schedules {
+        &self.0.schedules
     }
 
     /// Who has guessed passwords here.

@@ -59,6 +59,7 @@ const METHODS: &[&str] = &[
     "Snapshots/Restore",
     "Snapshots/SetSchedule",
     "Snapshots/Shrink",
+    "Snapshots/Undelete",
     "Topology/DeleteFaultSet",
     "Topology/Rebalance",
     "Topology/RemoveDevice",

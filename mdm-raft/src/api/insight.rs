@@ -10,7 +10,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::Api;
+use super::{Api, schedules};
 use crate::{
     command::{Body, proto},
     state::{
@@ -73,7 +73,12 @@ impl Insight for Api {
                     state: explanation.state,
                     causes: explanation.causes.into_iter().map(|cause| cause_message(state, cause)).collect(),
                 };
-                state.why_at(&request.object, now).into_iter().map(explain).collect::<Vec<_>>()
+                state
+                    .why_at(&request.object, now)
+                    .into_iter()
+                    .map(explain)
+                    .chain(schedules::explain(state, &request.object))
+                    .collect::<Vec<_>>()
             })
             .await?;
         if explanations.is_empty() {
@@ -126,7 +131,7 @@ fn event_message(event: &Event, object: &str) -> pb::Event {
         Some(part) => (&part.kind, &part.object, &part.what),
         None => (&event.kind, &event.object, &event.what),
     };
-    super::log_filter::decode_event(pb::Event {
+    schedules::decode_event(super::log_filter::decode_event(pb::Event {
         revision: event.revision.get(),
         log_time_ms: event.at.get(),
         at_ms: event.at_wall_ms,
@@ -135,7 +140,7 @@ fn event_message(event: &Event, object: &str) -> pb::Event {
         object: object.clone(),
         what: what.clone(),
         who: event.who.clone(),
-    })
+    }))
 }
 
 fn cause_message(state: &State, cause: crate::state::Cause) -> pb::Cause {

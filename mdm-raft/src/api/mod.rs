@@ -34,6 +34,7 @@ mod recovery;
 mod refusals;
 mod refused;
 mod relocation;
+mod schedules;
 mod sessions;
 mod snapshots;
 mod stalls;
@@ -93,6 +94,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     assert!(unlisted.is_empty(), "`pflex_proto::roles` does not say who may call {unlisted:?}");
     tokio::spawn(refusals::tell(api.clone(), api.shutdown().clone()));
     tokio::spawn(cuts::run(api.clone()));
+    tokio::spawn(schedules::run(api.clone()));
     tokio::spawn(stalls::run(api.clone()));
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()

@@ -3,17 +3,17 @@
 //! The end of a cut replaces the kept outcome of the request that began it. So a retry gets the real result from any leader, also
 //! when the snapshots have been deleted since.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use pflex_proto::{
-    ids::{ClientId, ClientSequence, LogTime, VolumeId},
+    ids::{ClientId, ClientSequence, VolumeId},
     pb::{self, EntityKind, RequestId, snapshots_server::Snapshots},
     status::{self, Reason},
 };
 use tokio::{sync::broadcast::error::RecvError, time::Instant};
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error};
+use super::{Api, error, schedules};
 use crate::{
     command::{
         Answer, Body,
@@ -21,7 +21,7 @@ use crate::{
     },
     state::{
         State,
-        model::{CutId, Minute, Policy, Volume},
+        model::{CutId, Volume},
     },
 };
 
@@ -82,6 +82,11 @@ impl Snapshots for Api {
         Ok(Response::new(pb::RestoreVolumeReply { safety_snapshot: volumes.next(), volume: volumes.next() }))
     }
 
+    async fn undelete(&self, request: Request<pb::UndeleteVolumeRequest>) -> Reply<pb::Volume> {
+        let pb::UndeleteVolumeRequest { request, snapshot } = request.into_inner();
+        self.change_volume(request, Body::UndeleteVolume(proto::UndeleteVolume { snapshot })).await.map(Response::new)
+    }
+
     async fn shrink(&self, request: Request<pb::ShrinkVolumeRequest>) -> Reply<pb::Volume> {
         let pb::ShrinkVolumeRequest { request, volume, size_bytes, discard_data } = request.into_inner();
         let targets = vec![CutTarget { volume, name: String::new() }];
@@ -108,23 +113,21 @@ impl Snapshots for Api {
     }
 
     async fn set_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::Schedule> {
-        let pb::SetScheduleRequest { request, schedule: name, every_minutes, keep, must_be_new } = request.into_inner();
-        let body = Body::SetPolicy(proto::SetPolicy { name: name.clone(), every_minutes, keep, must_be_new });
-        let (id, now) = (self.create(request, body).await?, self.log_time());
-        let row =
-            self.look(|state| schedules(state, state.all_policies().filter(|policy| policy.id.0 == id), now).pop());
-        Ok(Response::new(row.unwrap_or_else(|| pb::Schedule { id, name, ..pb::Schedule::default() })))
+        self.change_schedule(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn preview_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::SchedulePreview> {
+        self.preview_change(request.get_ref()).await.map(Response::new)
     }
 
     async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
-        let (pb::ListRequest { stale, name }, now) = (request.into_inner(), self.log_time());
+        let pb::ListRequest { stale, name } = request.into_inner();
         let list = |state: &State| match name.as_str() {
-            "" => Some(schedules(state, state.all_policies(), now)),
-            name => Some(schedules(
-                state,
-                [state.policy_by_name(&state.resolve(EntityKind::Schedule, name))?].into_iter(),
-                now,
-            )),
+            "" => Some(self.schedule_rows(state, state.all_policies())),
+            name => {
+                let policy = state.policy_by_name(&state.resolve(EntityKind::Schedule, name))?;
+                Some(self.schedule_rows(state, [policy].into_iter()))
+            }
         };
         let schedules = self.read(stale, list).await?.1.ok_or_else(|| error::not_found("schedule", &name))?;
         Ok(Response::new(pb::ListSchedulesReply { schedules }))
@@ -195,9 +198,12 @@ fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsRe
     };
     let limit = if request.limit == 0 { PAGE } else { PAGE.min(request.limit as usize) };
     let mut found = state.all_snapshots().filter(wanted);
-    let snapshots: Vec<_> = found.by_ref().take(limit).map(|snapshot| convert::volume_in(state, snapshot)).collect();
-    let next_after_id = found.next().and(snapshots.last()).map_or(0, |last| last.id);
-    Ok(pb::SnapshotsReply { snapshots, next_after_id })
+    let rows: Vec<&Volume> = found.by_ref().take(limit).collect();
+    Ok(pb::SnapshotsReply {
+        snapshots: rows.iter().map(|row| schedules::listed_volume(state, row)).collect(),
+        next_after_id: found.next().and(rows.last()).map_or(0, |last| last.id.get()),
+        levels: rows.iter().filter_map(|row| Some((row.id.get(), schedules::level_of(state, row)?))).collect(),
+    })
 }
 
 /// The volume of this name, or the deleted one whose snapshots still carry the name.
@@ -207,25 +213,4 @@ fn origin(state: &State, name: &str) -> Option<VolumeId> {
         .volume_by_name(&state.resolve(EntityKind::Volume, name))
         .map(|volume| volume.id)
         .or_else(|| state.all_snapshots().find(carries)?.of)
-}
-
-fn schedules<'a>(state: &State, policies: impl Iterator<Item = &'a Policy>, now: LogTime) -> Vec<pb::Schedule> {
-    let row = |policy: &Policy| {
-        let period_ms = u64::from(policy.every_minutes) * 60_000;
-        pb::Schedule {
-            id: policy.id.0,
-            name: policy.name.clone(),
-            every_minutes: policy.every_minutes,
-            keep: policy.keep.clone(),
-            next_in_ms: if policy.due(Minute::of(now)).is_some() { 0 } else { period_ms - now.get() % period_ms },
-            ..pb::Schedule::default()
-        }
-    };
-    let mut rows: BTreeMap<_, _> = policies.map(|policy| (policy.id, row(policy))).collect();
-    for volume in state.all_volumes() {
-        if let Some(row) = volume.policy.and_then(|policy| rows.get_mut(&policy)) {
-            row.volumes.insert(volume.id.get(), volume.name.clone());
-        }
-    }
-    rows.into_values().collect()
 }

@@ -22,6 +22,8 @@ pub const LAYERS_VERSION: u32 = 7;
 pub const SNAPSHOTS_VERSION: u32 = 8;
 /// From which version on a restored cluster adopts the catalogs of its servers.
 pub const CATALOG_VERSION: u32 = 9;
+/// From which version on schedules have calendars, and deleted volumes can return under their names.
+const CALENDAR_VERSION: u32 = 9;
 /// What binaries apply that do not say which version they know.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -37,6 +39,8 @@ impl Body {
     pub fn since(&self) -> u32 {
         match self {
             Self::ReportCatalog(_) => CATALOG_VERSION,
+            Self::UndeleteVolume(_) => CALENDAR_VERSION,
+            Self::SetPolicy(set) if set.calendar.is_some() || set.remove_calendar => CALENDAR_VERSION,
             Self::MapVolumeIf(_) | Self::SetAccessLimit(_) | Self::SetLabels(_) => PROPERTIES_VERSION,
             _ if self.refers_by_id() => PROPERTIES_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key == "password.min_length") => 8,

@@ -42,6 +42,7 @@ mod why;
 use pflex_proto::ids::{LogTime, Revision};
 
 pub use access::{BearerFlaw, Known};
+pub use apply::Obstacle;
 pub use event::{MapChange, MapEvent, ObjectRef};
 pub use filling::{PoolRoom, Room};
 pub use homes::{Hold, Outlook, Places};

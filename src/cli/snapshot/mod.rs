@@ -3,13 +3,14 @@
 //! A snapshot is a volume called `VOLUME@NAME`, so `pflex volume` maps, renames and clones it.
 
 mod create;
+mod undelete;
 
 use std::time::Duration;
 
 use clap::Subcommand;
 use pflex_proto::pb::{
-    DeleteSnapshotsRequest, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest, SnapshotsRequest,
-    Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient,
+    DeleteSnapshotsRequest, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest, SnapshotsReply,
+    SnapshotsRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient,
 };
 
 use super::{
@@ -80,7 +81,8 @@ pub(super) enum Verb {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Give a volume the content and size of its snapshot. What it had is kept as a safety snapshot.
+    /// Give a volume the content and size of its snapshot. What it had is kept as a safety snapshot. A deleted volume
+    /// returns under its name.
     #[command(after_help = "Example:\n  pflex snapshot restore db@monday --yes")]
     Restore(RestoreArgs),
     /// List the extents in which two snapshots differ.
@@ -127,8 +129,13 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::List { volume, group, view } => {
             view.show(tool, async || {
                 let fresh = view.freshness();
-                let snapshots = list(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
-                Ok(Document::List("snapshots", records(&session, fresh, &snapshots).await))
+                let SnapshotsReply { snapshots, levels, .. } =
+                    pages(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
+                let with_level = |(record, snapshot): (Record, &Volume)| {
+                    record.wide("level", "LEVEL", levels.get(&snapshot.id).map(|level| level + 1))
+                };
+                let records = records(&session, fresh, &snapshots).await;
+                Ok(Document::List("snapshots", records.into_iter().zip(&snapshots).map(with_level).collect()))
             })
             .await
         }
@@ -168,14 +175,25 @@ pub(super) async fn list(
     volume: &str,
     group: Option<u64>,
 ) -> Result<Vec<Volume>, Failure> {
+    Ok(pages(session, fresh, volume, group).await?.snapshots)
+}
+
+/// All pages of the list as one.
+async fn pages(
+    session: &Session,
+    fresh: Freshness,
+    volume: &str,
+    group: Option<u64>,
+) -> Result<SnapshotsReply, Failure> {
     let (stale, volume, group_id) = (fresh.is_stale(), volume.to_owned(), group.unwrap_or(0));
     let mut request = SnapshotsRequest { stale, volume, group_id, ..SnapshotsRequest::default() };
-    let mut snapshots = Vec::new();
+    let mut all = SnapshotsReply::default();
     loop {
         let page = ask!(session, "list snapshots", fresh, SnapshotsClient.list(request.clone()))?;
-        snapshots.extend(page.snapshots);
+        all.snapshots.extend(page.snapshots);
+        all.levels.extend(page.levels);
         if page.next_after_id == 0 {
-            return Ok(snapshots);
+            return Ok(all);
         }
         request.after_id = page.next_after_id;
     }
@@ -224,6 +242,9 @@ async fn delete(
 async fn restore(args: RestoreArgs, tool: &Tool, session: &Session) -> Result<(), Failure> {
     let RestoreArgs { snapshot, to, safety_name, while_mapped, confirm } = args;
     let found = find(session, FRESH, &snapshot).await?;
+    if to.is_none() && undelete::volume_is_gone(session, &found).await? {
+        return undelete::run(tool, session, found, confirm).await;
+    }
     let volume = to.clone().unwrap_or_else(|| volume_of(&found));
     if !confirm_to(confirm, &format!("replace the content of volume {volume} by that of {snapshot}"), &volume)? {
         return Ok(());
@@ -233,12 +254,15 @@ async fn restore(args: RestoreArgs, tool: &Tool, session: &Session) -> Result<()
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
     let session = patient(tool, session);
     let reply = change!(session, &what, SnapshotsClient.restore(request))?;
-    let volume = reply.volume.unwrap_or_default();
+    print_restored(tool, &reply.volume.unwrap_or_default(), found, reply.safety_snapshot)
+}
+
+fn print_restored(tool: &Tool, volume: &Volume, from: Volume, safety_snapshot: Option<Volume>) -> Result<(), Failure> {
     let record = Record::new(&volume.name)
         .column("volume", "VOLUME", &volume.name)
         .column("size_bytes", "SIZE", Value::Bytes(volume.size_bytes))
-        .column("restored_from", "RESTORED FROM", found.name)
-        .column("safety_snapshot", "SAFETY SNAPSHOT", reply.safety_snapshot.map(|safety| safety.name));
+        .column("restored_from", "RESTORED FROM", from.name)
+        .column("safety_snapshot", "SAFETY SNAPSHOT", safety_snapshot.map(|safety| safety.name));
     tool.print(&Document::One(record))
 }
 

@@ -9,7 +9,7 @@ use pflex_proto::{
 use tonic::Status;
 
 use crate::{
-    api::{Api, convert, error},
+    api::{Api, convert, error, schedules},
     liveness::HeardScrub,
     state::{
         State,
@@ -123,7 +123,7 @@ impl Api {
                     state.volume_by_name(&state.resolve(EntityKind::Volume, &name)),
                     state.all_volumes(),
                 )
-                .map(|rows| rows.into_iter().map(|row| convert::volume_in(state, row)).collect())
+                .map(|rows| rows.into_iter().map(|row| schedules::listed_volume(state, row)).collect())
             })
             .await?;
         Ok(pb::ListVolumesReply { volumes: rows? })

@@ -147,6 +147,8 @@ impl Admin for Api {
 
     async fn rename_volume(&self, request: Request<pb::RenameRequest>) -> Result<Response<pb::Volume>, Status> {
         let pb::RenameRequest { request, name, new_name } = request.into_inner();
+        // A new name takes a snapshot out of its schedule.
+        let _exclusive = self.schedules().lock().await;
         let kind = proto::Object::Volume.into();
         let body = Body::Rename(proto::Rename { kind, name, new_name });
         self.change_volume(request, body).await.map(Response::new)

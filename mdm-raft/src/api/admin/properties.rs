@@ -3,6 +3,7 @@
 use pflex_proto::{
     ids::Revision,
     pb::{self, properties_server},
+    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
@@ -10,6 +11,7 @@ use crate::{
     api::{Api, error},
     command::{Body, proto},
     state::{State, model::Properties},
+    upkeep::schedules::ledger::is_reserved,
 };
 
 #[tonic::async_trait]
@@ -22,10 +24,10 @@ impl properties_server::Properties for Api {
         let (kind, name) = (request.kind(), request.name.as_str());
         let rows = |state: &State| -> Result<_, Status> {
             if name.is_empty() {
-                return Ok(state.properties_of_kind(kind).map(|properties| row(state, properties)).collect());
+                return Ok(state.properties_of_kind(kind).filter_map(|properties| row(state, properties)).collect());
             }
             let entity = state.entity(kind, name).ok_or_else(|| error::not_found(kind.word(), name))?;
-            Ok(state.properties_of(entity).into_iter().map(|properties| row(state, properties)).collect())
+            Ok(state.properties_of(entity).into_iter().filter_map(|properties| row(state, properties)).collect())
         };
         let (_, rows) = self.read(request.stale, rows).await?;
         Ok(Response::new(pb::ListPropertiesReply { rows: rows? }))
@@ -33,6 +35,10 @@ impl properties_server::Properties for Api {
 
     async fn set_labels(&self, request: Request<pb::SetLabelsRequest>) -> Result<Response<pb::SetLabelsReply>, Status> {
         let pb::SetLabelsRequest { request, kind, name, labels } = request.into_inner();
+        if let Some(key) = labels.keys().find(|key| is_reserved(kind.try_into().unwrap_or_default(), key)) {
+            let what = format!("label {key:.64?} is reserved for the scheduler; choose another key");
+            return Err(status::status(Reason::Invalid, what));
+        }
         let body = Body::SetLabels(proto::SetLabels { kind, name, labels: labels.into_iter().collect() });
         self.propose_once(request, body).await?;
         Ok(Response::new(pb::SetLabelsReply {}))
@@ -70,12 +76,15 @@ impl properties_server::Properties for Api {
     }
 }
 
-fn row(state: &State, properties: &Properties) -> pb::PropertiesRow {
-    pb::PropertiesRow {
+/// None if the object has only reserved labels.
+fn row(state: &State, properties: &Properties) -> Option<pb::PropertiesRow> {
+    let labels = properties.labels.clone().into_iter();
+    let row = pb::PropertiesRow {
         kind: properties.of.kind.into(),
         id: properties.of.id,
         name: state.entity_name(properties.of).unwrap_or_default(),
-        labels: properties.labels.clone().into_iter().collect(),
+        labels: labels.filter(|(key, _)| !is_reserved(properties.of.kind, key)).collect(),
         read_only: properties.read_only,
-    }
+    };
+    (row.read_only || !row.labels.is_empty()).then_some(row)
 }

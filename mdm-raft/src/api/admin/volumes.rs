@@ -7,7 +7,7 @@ use pflex_proto::{
 use tonic::Status;
 
 use crate::{
-    api::{Api, convert, error},
+    api::{Api, error, schedules},
     command::{Answer, Body, proto},
 };
 
@@ -74,7 +74,7 @@ impl Api {
 
     /// The volume as it is here now; when it is gone again already (a late retry), what the caller knows anyway.
     pub(in crate::api) fn volume_now(&self, id: u64, name: String) -> pb::Volume {
-        let row = self.look(|state| state.volume(VolumeId(id)).map(|row| convert::volume_in(state, row)));
+        let row = self.look(|state| state.volume(VolumeId(id)).map(|row| schedules::listed_volume(state, row)));
         row.unwrap_or_else(|| pb::Volume { id, name, ..pb::Volume::default() })
     }
 }

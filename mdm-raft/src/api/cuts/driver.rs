@@ -1,4 +1,4 @@
-//! The task that drives cuts, moves and schedules while this member leads. It wakes with each change of the map and each
+//! The task that drives cuts and moves while this member leads. It wakes with each change of the map and each
 //! report of a server, so a cut takes round trips and no ticks.
 
 use std::{
@@ -18,11 +18,17 @@ use crate::{
     api::Api,
     command::{Body, Command, ErrorCode, proto},
     raft::EncodedCommand,
-    state::{State, model::CutId},
-    upkeep::cuts::{AttemptId, Cuts, Rounds, due},
+    state::{
+        State,
+        model::{CutId, Purpose},
+    },
+    upkeep::{
+        cuts::{AttemptId, Cuts, Rounds},
+        schedules::retention,
+    },
 };
 
-/// For time-outs, retries and schedules. Also the pause after a command that had no effect.
+/// For time-outs and retries. Also the pause after a command that had no effect.
 const TICK: Duration = Duration::from_millis(100);
 
 /// What a command is about. One command at a time is on its way for each.
@@ -30,7 +36,6 @@ const TICK: Duration = Duration::from_millis(100);
 enum Subject {
     Cut(u64),
     Move(u64),
-    Schedule(u64),
 }
 
 /// Until the process ends.
@@ -77,7 +82,6 @@ async fn lead(api: &Api) {
                 todo.commands.extend(rounds.look(state, &known.progress(state), now));
             }
             if has_ticked {
-                todo.commands.extend(due(state, now));
                 known.tell_revisions(state);
             }
             todo.commands
@@ -100,7 +104,6 @@ const fn subject_of(body: &Body) -> Option<Subject> {
         | Body::AbandonCut(proto::AbandonCut { cut_id, .. }) => Some(Subject::Cut(*cut_id)),
         Body::AdvanceMove(proto::AdvanceMove { to_tree_id, .. })
         | Body::AbandonMove(proto::AbandonMove { to_tree_id, .. }) => Some(Subject::Move(*to_tree_id)),
-        Body::RunTick(run) => Some(Subject::Schedule(run.policy_id)),
         _not_the_drivers => None,
     }
 }
@@ -110,8 +113,18 @@ async fn carry_out(api: &Api, body: Body) {
     if let Some(note) = api.unnoted_layer_support(&body) {
         propose(api, note).await;
     }
-    let Some(refusal) = propose(api, body.clone()).await else { return };
-    tracing::debug!(?body, %refusal, "a step of a cut, a move or a schedule was refused");
+    let ended_tick = match &body {
+        Body::EndCut(end) => api.look(|state| {
+            state.cut(CutId(end.cut_id)).filter(|cut| matches!(cut.purpose, Purpose::Tick(_))).map(|cut| cut.id)
+        }),
+        _other => None,
+    };
+    let refusal = match ended_tick {
+        Some(cut) => end_tick(api, cut, body.clone()).await,
+        None => propose(api, body.clone()).await,
+    };
+    let Some(refusal) = refusal else { return };
+    tracing::debug!(?body, %refusal, "a step of a cut or a move was refused");
     match body {
         Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
             let (id, now) = (AttemptId { cut: CutId(cut_id), attempt }, api.log_time());
@@ -127,6 +140,16 @@ async fn carry_out(api: &Api, body: Body) {
         }
         _tried_again => tokio::time::sleep(TICK).await,
     }
+}
+
+/// The end of a tick's cut also deletes snapshots. If one of them must stay, the cut is abandoned and the scheduler takes another.
+async fn end_tick(api: &Api, cut: CutId, end: Body) -> Option<proto::Error> {
+    let _exclusive = api.schedules().lock().await;
+    if api.look(|state| state.cut(cut).is_some_and(|cut| retention::cut_deletes_too_much(state, cut))) {
+        let why = "its schedule or an older snapshot was changed meanwhile; it will be taken again".to_owned();
+        return propose(api, Body::AbandonCut(proto::AbandonCut { cut_id: cut.0, why })).await;
+    }
+    propose(api, end).await
 }
 
 /// Returns the refusal, if there is one. The members are not asked for their versions: they were when the cut, the move or

@@ -1,6 +1,6 @@
 //! The leader's side of cuts and moves: the streams of the servers, and what it has heard on them.
 //!
-//! `driver` is the task that acts on open cuts, moves and schedules; what it does is decided in `upkeep::cuts`. `usage` sums
+//! `driver` is the task that acts on open cuts and moves; what it does is decided in `upkeep::cuts`. `usage` sums
 //! up what the devices have counted. All of it is soft state of one leadership: a server says everything again on a new
 //! stream.
 //!

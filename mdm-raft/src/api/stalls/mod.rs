@@ -59,7 +59,7 @@ impl Api {
     /// The findings, as reasons of the cluster's health. A member that is already named as unreachable is not named again
     /// for its log.
     pub(super) fn add_stalls(&self, reasons: &mut Vec<pb::Reason>) {
-        let mut stalls = self.reports().stalls();
+        let mut stalls = self.findings();
         stalls.retain(|stall| stall.kind != detector::LOG || !reasons.iter().any(|known| known.object == stall.object));
         reasons.extend(stalls.into_iter().map(|stall| pb::Reason {
             object: stall.object,
@@ -78,11 +78,15 @@ impl Api {
             let what = if stall.object == object { stall.why } else { format!("{}: {}", stall.object, stall.why) };
             pb::Cause { what, ..pb::Cause::default() }
         };
-        let causes: Vec<_> = self.reports().stalls().into_iter().filter(concerns).map(cause).collect();
+        let causes: Vec<_> = self.findings().into_iter().filter(concerns).map(cause).collect();
         if !causes.is_empty() && HEALTHY_STATES.contains(&explanation.state.as_str()) {
             explanation.state = "degraded".to_owned();
         }
         explanation.causes.splice(0..0, causes);
+    }
+
+    fn findings(&self) -> Vec<Stall> {
+        [self.reports().stalls(), self.failing_schedules()].concat()
     }
 
     fn sample(&self, state: &State) -> Sample {

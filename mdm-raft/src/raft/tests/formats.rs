@@ -52,7 +52,7 @@ fn format(dir: &Path) -> u32 {
 #[tokio::test]
 async fn the_state_has_another_format_only_while_it_has_rows_that_older_builds_do_not_know() {
     let dir = store().await;
-    let set = proto::SetPolicy { name: "p".into(), every_minutes: 1, keep: vec![1], must_be_new: false };
+    let set = proto::SetPolicy { name: "p".into(), every_minutes: 1, keep: vec![1], ..Default::default() };
     let delete = proto::DeletePolicy { name: "p".into() };
     for (body, expected) in [(Body::SetPolicy(set), 2), (Body::DeletePolicy(delete), 1)] {
         let group = RaftGroup::open(dir.path(), config(CLUSTER, 1)).await.unwrap();

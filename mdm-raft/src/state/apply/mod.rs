@@ -41,6 +41,7 @@ mod snapshot;
 mod token;
 mod topology;
 mod trees;
+mod undelete;
 mod user;
 mod validate;
 mod verdict;
@@ -48,6 +49,7 @@ mod volume;
 
 use pflex_proto::ids::{LogTime, Revision};
 
+pub use self::policy::Obstacle;
 use super::{
     Applied, MapEvent, State, each_table,
     model::{Counters, Moment, Position, TokenChain},
@@ -82,7 +84,11 @@ impl Refusal {
     }
 
     fn into_answer(self) -> Answer {
-        Answer::Error(proto::Error { code: self.code.into(), what: self.what, object: self.object })
+        Answer::Error(self.into_error())
+    }
+
+    fn into_error(self) -> proto::Error {
+        proto::Error { code: self.code.into(), what: self.what, object: self.object }
     }
 }
 
@@ -256,6 +262,7 @@ impl State {
             Body::AbandonMove(abandon) => self.abandon_move(abandon),
             Body::NoteLayerSupport(note) => self.note_layer_support(note),
             Body::CloneSnapshot(clone) => self.clone_snapshot(context, clone),
+            Body::UndeleteVolume(undelete) => self.undelete_volume(context, undelete),
             Body::ThawSnapshot(thaw) => self.thaw_snapshot(thaw),
             Body::ProtectSnapshot(protect) => self.protect_snapshot(context, protect),
             Body::SetPolicy(set) => self.set_policy(context, set),

@@ -1,9 +1,12 @@
 //! Policies: snapshots that are taken by themselves, and go when there are newer ones.
 //!
 //! A tick is one command, which notes it and begins its cut, so it happens once whoever leads. What is too many goes
-//! with the `EndCut` of the new snapshots, never before.
+//! with the `EndCut` of the new snapshots, never before. `upkeep::schedules` decides when this command is the right one.
 
-use pflex_proto::{ids::VolumeId, reference};
+use pflex_proto::{
+    ids::{LogTime, VolumeId},
+    reference,
+};
 
 use super::{
     Context, Effect, Refusal,
@@ -19,7 +22,7 @@ use crate::{
     state::{
         State,
         limits::{MAX_CUT_VOLUMES, MAX_POLICIES, MAX_POLICY_LEVELS, MAX_SNAPSHOTS_PER_VOLUME},
-        model::{CutId, Minute, Policy, PolicyId, Purpose, Severity, Tick, Volume},
+        model::{Calendar, CutId, Minute, Policy, PolicyId, Purpose, Severity, Tick, Volume},
     },
 };
 
@@ -28,7 +31,21 @@ const MAX_POLICY_NAME_BYTES: usize = 48;
 /// A year.
 const MAX_EVERY_MINUTES: u32 = 366 * 24 * 60;
 
+/// Why a volume cannot have a scheduled snapshot now.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Obstacle {
+    /// Cause and remedy.
+    pub why: String,
+    /// It stays until an operator acts.
+    pub is_lasting: bool,
+}
+
 impl State {
+    /// The policy with this id.
+    pub fn policy(&self, id: PolicyId) -> Option<&Policy> {
+        self.policies.get(id)
+    }
+
     /// Every policy, the oldest first.
     pub fn all_policies(&self) -> impl ExactSizeIterator<Item = &Policy> {
         self.policies.values()
@@ -43,13 +60,35 @@ impl State {
         self.policy_by_name(name).ok_or_else(|| validate::not_found("schedule", name))
     }
 
-    fn followers(&self, policy: PolicyId) -> impl Iterator<Item = &Volume> {
+    /// The volumes on a schedule.
+    pub fn followers(&self, policy: PolicyId) -> impl Iterator<Item = &Volume> {
         self.volumes.values().filter(move |volume| volume.policy == Some(policy))
     }
 
     /// Makes a policy, or changes the one of this name. It begins with the next tick that comes.
     pub(super) fn set_policy(&mut self, context: Context, set: &proto::SetPolicy) -> Effect {
-        let name = match self.policy_by_name(&set.name) {
+        let policy = self.checked_policy(set)?;
+        let id = policy.id;
+        if self.policies.contains(id) {
+            self.policies.update(id, |row| *row = policy);
+            return created(id.0, true);
+        }
+        let CutId(id) = self.next_cut();
+        self.policies.put(Policy { id: PolicyId(id), last: Minute::of(context.log_time), ..policy });
+        created(id, false)
+    }
+
+    /// The policy as the command would leave it. A new one has id 0.
+    ///
+    /// # Errors
+    /// The refusal that the command would get.
+    pub fn preview_policy(&self, set: &proto::SetPolicy) -> Result<Policy, proto::Error> {
+        self.checked_policy(set).map_err(Refusal::into_error)
+    }
+
+    fn checked_policy(&self, set: &proto::SetPolicy) -> Result<Policy, Refusal> {
+        let old = self.policy_by_name(&set.name);
+        let name = match old {
             Some(policy) if set.must_be_new => return Err(validate::exists("schedule", &policy.name)),
             Some(policy) => policy.name.clone(),
             None if reference::id_of(&set.name).is_some() => return Err(validate::not_found("schedule", &set.name)),
@@ -76,23 +115,25 @@ impl State {
             );
             return Err(validate::invalid(object, what));
         }
-        let (every_minutes, keep) = (set.every_minutes, set.keep.clone());
-        if let Some(id) = self.policy_by_name(&name).map(|policy| policy.id) {
-            self.policies.update(id, |policy| (policy.every_minutes, policy.keep) = (every_minutes, keep));
-            return created(id.0, true);
-        }
-        if self.policies.len() >= MAX_POLICIES {
+        let invalid = |what| validate::invalid(&object, what);
+        let calendar = match &set.calendar {
+            Some(new) => Some(Calendar::parse(&new.at, &new.on, &new.time_zone).map_err(invalid)?),
+            None => old.and_then(|old| old.calendar.clone()).filter(|_| !set.remove_calendar),
+        };
+        calendar.iter().try_for_each(|calendar| calendar.check_interval(set.every_minutes)).map_err(invalid)?;
+        if old.is_none() && self.policies.len() >= MAX_POLICIES {
             return Err(validate::limit(object, MAX_POLICIES, "schedules"));
         }
-        let CutId(id) = self.next_cut();
-        let last = Minute::of(context.log_time);
-        self.policies.put(Policy { id: PolicyId(id), name, every_minutes, keep, last });
-        created(id, false)
+        let (id, last) = old.map(|old| (old.id, old.last)).unwrap_or_default();
+        Ok(Policy { id, name, every_minutes: set.every_minutes, keep: set.keep.clone(), last, calendar })
     }
 
     pub(super) fn set_policy_deed(set: &proto::SetPolicy) -> Deed {
         let keep = set.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        let what = format!("a snapshot each {} minutes, of which {keep} stay", set.every_minutes);
+        let mut what = format!("a snapshot each {} minutes, of which {keep} stay", set.every_minutes);
+        if let Some(Ok(calendar)) = set.calendar.as_ref().map(|it| Calendar::parse(&it.at, &it.on, &it.time_zone)) {
+            what += format!("; at {} {} {}", calendar.at(), calendar.time_zone, calendar.on()).trim_end();
+        }
         Deed::new("schedule.set", format!("schedule {}", set.name), what)
     }
 
@@ -198,30 +239,52 @@ impl State {
     /// What a policy has too many of since a tick, of these volumes: the oldest of each level. What is mapped, written,
     /// protected or being copied stays, and goes with a later one.
     pub(super) fn let_surplus_go(&mut self, context: Context, tick: Tick, volumes: &[VolumeId]) {
-        let Some(policy) = self.policies.get(tick.policy).cloned() else { return };
-        let mut surplus = Vec::new();
-        for volume in volumes.iter().filter_map(|id| self.volumes.get(*id)) {
-            let mut taken: Vec<(Minute, &Volume)> = self
-                .volumes_of_tree(volume.vtree)
-                .filter(|snapshot| snapshot.of == Some(volume.id))
-                .filter_map(|snapshot| Some((snapshot.tick.filter(|of| of.policy == tick.policy)?.minute, snapshot)))
-                .collect();
-            taken.sort_by_key(|(minute, _)| std::cmp::Reverse(*minute));
-            for (level, keep) in policy.keep.iter().enumerate() {
-                // The new one is not among them yet.
-                let keep = *keep as usize - usize::from(policy.level(tick.minute) == level);
-                let older = taken.iter().filter(|(minute, _)| policy.level(*minute) == level).skip(keep);
-                surplus
-                    .extend(older.filter(|(_, snapshot)| self.is_free_to_go(context, snapshot)).map(|(_, row)| row.id));
-            }
-        }
+        let Some(policy) = self.policies.get(tick.policy) else { return };
+        let volumes = volumes.iter().filter_map(|id| self.volumes.get(*id));
+        let surplus: Vec<VolumeId> = volumes
+            .flat_map(|volume| self.surplus_of_tick(policy, tick.minute, volume))
+            .filter(|snapshot| self.is_free_to_go(context.log_time, context.wall_time_ms, snapshot))
+            .map(|snapshot| snapshot.id)
+            .collect();
         surplus.into_iter().for_each(|id| drop(self.volumes.remove(id)));
     }
 
-    fn is_free_to_go(&self, context: Context, snapshot: &Volume) -> bool {
+    /// The snapshots of a volume that the end of a tick's cut deletes, if they are free to go.
+    pub fn surplus_of_tick(&self, policy: &Policy, tick: Minute, volume: &Volume) -> Vec<&Volume> {
+        let mut taken: Vec<(Minute, &Volume)> = self
+            .snapshots_of(volume)
+            .filter_map(|snapshot| Some((snapshot.tick.filter(|of| of.policy == policy.id)?.minute, snapshot)))
+            .collect();
+        taken.sort_by_key(|(minute, _)| std::cmp::Reverse(*minute));
+        let mut surplus = Vec::new();
+        for (level, keep) in policy.keep.iter().enumerate() {
+            // The new one is not among them yet.
+            let keep = *keep as usize - usize::from(policy.level(tick) == level);
+            let older = taken.iter().filter(|(minute, _)| policy.level(*minute) == level).skip(keep);
+            surplus.extend(older.map(|(_, snapshot)| *snapshot));
+        }
+        surplus
+    }
+
+    /// Whether a schedule may delete this snapshot now.
+    pub fn is_free_to_go(&self, now: LogTime, wall_ms: u64, snapshot: &Volume) -> bool {
         snapshot.frozen
             && self.not_being_cut(snapshot).is_ok()
             && self.mappings_of(snapshot.id).next().is_none()
-            && self.not_protected(context, snapshot).is_ok()
+            && !snapshot.protected.is_some_and(|protected| protected.holds(now, wall_ms))
+    }
+
+    /// Why a snapshot of this name would be refused now.
+    pub fn snapshot_obstacle(&self, volume: &Volume, name: &str) -> Option<Obstacle> {
+        let mut beginning = Beginning::new(Purpose::Snapshots);
+        let checked = self.may_begin_cuts().and_then(|()| beginning.add(self, volume, name));
+        let refusal = checked.and_then(|()| beginning.has_room(self)).err()?;
+        let is_full = self.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME;
+        let why = if is_full {
+            format!("the limit of {MAX_SNAPSHOTS_PER_VOLUME} snapshots is reached; delete some of its snapshots")
+        } else {
+            refusal.what
+        };
+        Some(Obstacle { why, is_lasting: is_full || refusal.code != ErrorCode::Precondition })
     }
 }

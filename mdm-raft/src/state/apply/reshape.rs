@@ -33,7 +33,8 @@ impl State {
             "" => snapshot.of.and_then(|id| self.volumes.get(id)),
             name => Some(self.named_volume(name)?),
         };
-        let volume = volume.ok_or_else(|| refuse("its volume was deleted; make a clone of it instead"))?;
+        let volume =
+            volume.ok_or_else(|| refuse("its volume was deleted; undelete the volume, or make a clone of it"))?;
         if volume.vtree != snapshot.vtree {
             return Err(refuse(&format!("it shares no data with volume {}; make a clone of it instead", volume.name)));
         }

@@ -56,16 +56,21 @@ impl State {
         self.not_recovering(&object)?;
         self.not_dormant(snapshot.pool)?;
         let name = self.new_volume_name(&clone.name)?;
-        self.room_for_copies([&snapshot].into_iter(), true)?;
+        created(self.add_clone(context, &snapshot, name)?.get(), false)
+    }
+
+    /// The caller has checked the name, and that the snapshot is read-only.
+    pub(super) fn add_clone(&mut self, context: Context, snapshot: &Volume, name: String) -> Result<VolumeId, Refusal> {
+        self.room_for_copies([snapshot].into_iter(), true)?;
         let mut growing = Growing::default();
-        let head = growing.grow(self, &snapshot, snapshot.head, None)?;
+        let head = growing.grow(self, snapshot, snapshot.head, None)?;
         growing.finish(self);
         let id = self.take_id(|counters| {
             counters.volume = counters.volume.next();
             counters.volume
         });
         self.volumes.put(Volume { id, name, ..snapshot.copied(head, context.wall_time_ms) });
-        created(id.get(), false)
+        Ok(id)
     }
 
     pub(super) fn clone_snapshot_deed(clone: &proto::CloneSnapshot) -> Deed {
@@ -235,8 +240,10 @@ impl State {
         if self.volume_by_name(name).is_none()
             && let Some((snapshot, _)) = self.names.below(name).next()
         {
-            let what =
-                format!("a volume of this name was deleted, and its snapshot {snapshot} is there; delete that first");
+            let what = format!(
+                "a volume of this name was deleted, and its snapshot {snapshot} keeps the name; bring the volume \
+                 back with `pflex snapshot restore {snapshot}`, or delete its snapshots first"
+            );
             return Err(Refusal::new(ErrorCode::AlreadyExists, format!("volume {name}"), what));
         }
         Ok(())

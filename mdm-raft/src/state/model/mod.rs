@@ -2,6 +2,7 @@
 
 mod authority;
 mod bad_token;
+mod calendar;
 mod catalog;
 mod cluster;
 mod cut;
@@ -25,6 +26,7 @@ mod volume;
 
 pub use authority::{Authority, AuthorityKey, Generation, JoinToken, JoinTokenId, JoinUse};
 pub use bad_token::{BadSource, BadTokens, Flaws};
+pub use calendar::Calendar;
 pub use catalog::{CatalogPart, CatalogRecovery};
 pub use cluster::{
     Cluster, Component, Counters, EvictionHold, Kind, MdmStores, Node, NodeMetadata, Position, Secret, SecretRow,

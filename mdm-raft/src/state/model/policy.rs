@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use super::Calendar;
+
 /// A policy. It has its number from the same space as cuts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct PolicyId(pub u64);
@@ -38,6 +40,8 @@ pub struct Policy {
     pub keep: Vec<u32>,
     /// The tick that ran last. None runs twice, whoever leads.
     pub last: Minute,
+    /// Aligns the ticks with local time.
+    pub calendar: Option<Calendar>,
 }
 
 /// The tick that took a snapshot.
@@ -75,8 +79,14 @@ mod tests {
 
     #[test]
     fn each_level_has_every_so_many_th_tick_of_the_one_below() {
-        let policy =
-            Policy { id: PolicyId(1), name: "h".into(), every_minutes: 60, keep: vec![24, 7, 4], last: Minute(0) };
+        let policy = Policy {
+            id: PolicyId(1),
+            name: "h".into(),
+            every_minutes: 60,
+            keep: vec![24, 7, 4],
+            last: Minute(0),
+            calendar: None,
+        };
         let level = |hour: u64| policy.level(Minute(hour * 60));
         assert_eq!([1, 23, 24, 25, 48, 167, 168, 336].map(level), [0, 0, 1, 0, 1, 0, 2, 2]);
         let plain = Policy { keep: vec![3], ..policy };
@@ -85,7 +95,14 @@ mod tests {
 
     #[test]
     fn after_an_outage_only_the_newest_tick_is_due() {
-        let policy = Policy { id: PolicyId(1), name: "h".into(), every_minutes: 15, keep: vec![2], last: Minute(30) };
+        let policy = Policy {
+            id: PolicyId(1),
+            name: "h".into(),
+            every_minutes: 15,
+            keep: vec![2],
+            last: Minute(30),
+            calendar: None,
+        };
         assert_eq!(
             [30, 44, 45, 59, 200].map(|now| policy.due(Minute(now))),
             [None, None, Some(Minute(45)), Some(Minute(45)), Some(Minute(195))]

@@ -18,7 +18,8 @@ use super::{
 
 use crate::state::{
     model::{
-        CatalogPart, Cut, CutId, CutRequest, CutVolume, KnownTree, Minute, Policy, PolicyId, Purpose, Tick, VolumeTree,
+        Calendar, CatalogPart, Cut, CutId, CutRequest, CutVolume, KnownTree, Minute, Policy, PolicyId, Purpose, Tick,
+        VolumeTree,
     },
     table::Table,
 };
@@ -256,7 +257,12 @@ impl Row for Policy {
 
     fn encode(&self) -> Vec<u8> {
         let (name, keep) = (self.name.clone(), self.keep.clone());
-        seal(&proto::Policy { name, every_minutes: self.every_minutes, keep, last_minute: self.last.0 })
+        let calendar = self.calendar.clone().map(|Calendar { at_minute, weekdays, time_zone }| proto::Calendar {
+            at_minute,
+            weekdays: weekdays.into(),
+            time_zone,
+        });
+        seal(&proto::Policy { name, every_minutes: self.every_minutes, keep, last_minute: self.last.0, calendar })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
@@ -265,7 +271,12 @@ impl Row for Policy {
             return Err(bad("policy", "without an interval or a level"));
         }
         let (id, last) = (PolicyId(id_after(POLICY, key)?), Minute(row.last_minute));
-        Ok(Self { id, name: row.name, every_minutes: row.every_minutes, keep: row.keep, last })
+        let calendar = |proto::Calendar { at_minute, weekdays, time_zone }| match u8::try_from(weekdays) {
+            Ok(weekdays @ 1..=0x7f) => Ok(Calendar { at_minute, weekdays, time_zone }),
+            Ok(_) | Err(_) => Err(bad("weekdays of a schedule", weekdays)),
+        };
+        let calendar = row.calendar.map(calendar).transpose()?;
+        Ok(Self { id, name: row.name, every_minutes: row.every_minutes, keep: row.keep, last, calendar })
     }
 }
 
@@ -308,8 +319,15 @@ mod tests {
             let plain = Cut { void: None, purpose, ..cut.clone() };
             assert_eq!(Cut::decode(&cut_key, &plain.encode()).expect("it is one"), plain);
         }
-        let policy =
-            Policy { id: PolicyId(5), name: "h".into(), every_minutes: 60, keep: vec![24, 7], last: Minute(3) };
+        let calendar = Some(Calendar::parse("02:30", "sun", "Europe/Berlin").unwrap());
+        let policy = Policy {
+            id: PolicyId(5),
+            name: "h".into(),
+            every_minutes: 60,
+            keep: vec![24, 7],
+            last: Minute(3),
+            calendar,
+        };
         let policy_key = Policy::encode_key(policy.id);
         assert!(matches!(LayersRow::of(&policy_key), Ok(LayersRow::Policy)));
         assert_eq!(Policy::decode(&policy_key, &policy.encode()).expect("it is one"), policy);

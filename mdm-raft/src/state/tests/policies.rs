@@ -9,14 +9,16 @@ use super::{
 };
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
-    state::model::Severity,
-    upkeep::cuts::due,
+    state::{
+        State,
+        model::{Minute, Policy, Severity},
+    },
 };
 
 const MINUTE: u64 = 60_000;
 
 pub(super) fn set_policy(name: &str, every_minutes: u32, keep: &[u32]) -> Body {
-    Body::SetPolicy(proto::SetPolicy { name: name.into(), every_minutes, keep: keep.to_vec(), must_be_new: false })
+    Body::SetPolicy(proto::SetPolicy { name: name.into(), every_minutes, keep: keep.to_vec(), ..Default::default() })
 }
 
 pub(super) fn follow(volume: &str, policy: &str) -> Body {
@@ -25,6 +27,15 @@ pub(super) fn follow(volume: &str, policy: &str) -> Body {
 
 pub(super) fn delete_policy(name: &str) -> Body {
     Body::DeletePolicy(proto::DeletePolicy { name: name.into() })
+}
+
+/// The `RunTick` of each policy that has one due in log time, as a leader of release 0.3.0 proposes it.
+pub(super) fn due(state: &State, now: LogTime) -> Vec<Body> {
+    let tick = |policy: &Policy| {
+        let minute = policy.due(Minute::of(now)).filter(|_| !state.is_recovering())?;
+        Some(Body::RunTick(proto::RunTick { policy_id: policy.id.0, minute: minute.0 }))
+    };
+    state.all_policies().filter_map(tick).collect()
 }
 
 /// `v` and `w` follow policy `p`, each minute.

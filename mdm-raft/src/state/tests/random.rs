@@ -303,7 +303,7 @@ fn a_snapshot(rng: &mut ChaCha8Rng, world: &World) -> Body {
         21 if rng.random_bool(0.1) => delete_policy(&name(rng, "p", 2)),
         21 => follow(&one(rng, &volumes), &name(rng, "p", 2)),
         22..=23 => {
-            let due = crate::upkeep::cuts::due(&world.state, LogTime(world.now));
+            let due = super::policies::due(&world.state, LogTime(world.now));
             due.choose(rng).cloned().unwrap_or_else(|| follow(&one(rng, &volumes), ""))
         }
         0..=6 => {

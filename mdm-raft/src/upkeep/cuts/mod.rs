@@ -6,7 +6,6 @@
 
 mod attempt;
 mod rounds;
-mod ticks;
 
 use std::collections::BTreeMap;
 
@@ -14,7 +13,6 @@ use pflex_proto::ids::{LogTime, Revision};
 
 pub use attempt::{AttemptId, Cutting, Heard, Order, Step, Verdict};
 pub use rounds::Rounds;
-pub use ticks::due;
 
 use crate::{
     command::{Body, proto},

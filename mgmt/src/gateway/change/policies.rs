@@ -57,7 +57,7 @@ impl Call {
     async fn set_schedule(&self, schedule: String, must_be_new: bool, params: &Params) -> Result<Id> {
         let every_minutes = params.need("autoSnapshotCreationCadenceInMin")?;
         let keep = params.need("numOfRetainedSnapshotsPerLevel")?;
-        let request = pb::SetScheduleRequest { request: None, schedule, every_minutes, keep, must_be_new };
+        let request = pb::SetScheduleRequest { schedule, every_minutes, keep, must_be_new, ..Default::default() };
         Ok(Kind::SnapshotPolicy.id(change!(self.caller, SnapshotsClient.set_schedule(request))?.id))
     }
 

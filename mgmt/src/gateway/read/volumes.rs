@@ -93,6 +93,7 @@ impl Call {
                 "secureSnapshots": false,
                 "numOfSourceVolumes": schedule.volumes.len(),
                 "numOfAutoSnapshots": volumes.iter().filter(|volume| volume.policy_id == schedule.id).count(),
+                "lastAutoSnapshotCreationFailureReason": if schedule.failure.is_empty() { "NR" } else { schedule.failure.as_str() },
                 "nextAutoSnapshotCreationTime": (show::now_ms() + schedule.next_in_ms) / 1_000,
             })
         };

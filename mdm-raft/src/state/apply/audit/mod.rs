@@ -182,6 +182,7 @@ impl State {
             Body::AbandonMove(abandon) => self.move_deed(Some(&abandon.why))?,
             Body::AbandonCut(abandon) => self.abandon_cut_deed(abandon),
             Body::CloneSnapshot(clone) => Self::clone_snapshot_deed(clone),
+            Body::UndeleteVolume(undelete) => Self::undelete_volume_deed(undelete),
             Body::ThawSnapshot(thaw) => Self::thaw_snapshot_deed(thaw),
             Body::ProtectSnapshot(protect) => Self::protect_snapshot_deed(protect),
             Body::SetPolicy(set) => Self::set_policy_deed(set),

@@ -1,0 +1,133 @@
+//! What the scheduler remembers of a schedule beyond its row: its clock, its newest run, and the levels of its snapshots.
+//!
+//! It is stored in reserved labels of the schedule. Release 0.3.0 replicates and keeps labels without reading them, so a cluster can
+//! still go back to that release; a new row would prevent that. Values are decimal numbers:
+//!
+//! | label | value |
+//! |---|---|
+//! | `pflex.origin` | [`Ledger::origin_ms`] |
+//! | `pflex.since` | [`Ledger::since_ms`] |
+//! | `pflex.due` | `DUE_MS:NUMBER` |
+//! | `pflex.done` | [`Ledger::done`] |
+//! | `pflex.levels.N` | entries `NUMBER:LEVEL`, or `NUMBER:LEVEL:VOLUME` for one volume, with spaces between them |
+
+use std::collections::BTreeMap;
+
+use pflex_proto::{ids::VolumeId, pb::EntityKind};
+
+use crate::{
+    command::{Body, proto},
+    state::{
+        State,
+        limits::MAX_LABEL_BYTES,
+        model::{Entity, Policy},
+    },
+};
+
+/// The label that changes when a run begins.
+pub const DUE: &str = "pflex.due";
+const ORIGIN: &str = "pflex.origin";
+const SINCE: &str = "pflex.since";
+const DONE: &str = "pflex.done";
+const LEVELS: &str = "pflex.levels.";
+/// Room for over 200 entries, where a schedule keeps 125 runs at most. Beyond it the oldest are forgotten.
+const MAX_LEVEL_LABELS: usize = 10;
+
+/// The ledger of one schedule. Times are schedule time.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Ledger {
+    /// The wall clock at schedule time zero; none until a leader has seen the schedule.
+    pub origin_ms: Option<u64>,
+    /// When the calendar was set. Its earlier ticks were not missed.
+    pub since_ms: u64,
+    /// The tick of the newest recorded run.
+    pub due_ms: u64,
+    /// The N in the names of that run's snapshots.
+    pub number: u64,
+    /// The number of the newest run that every volume has completed.
+    pub done: u64,
+    /// By number of the run. An entry for a volume overrides the one for all.
+    pub levels: BTreeMap<(u64, Option<VolumeId>), usize>,
+}
+
+impl Ledger {
+    /// Reads it. A value that does not parse counts as absent.
+    pub fn of(state: &State, policy: &Policy) -> Self {
+        let mut ledger = Self::default();
+        for (key, value) in stored(state, policy) {
+            match (key.as_str(), numbers(value)) {
+                (ORIGIN, [Some(ms), ..]) => ledger.origin_ms = Some(ms),
+                (SINCE, [Some(ms), ..]) => ledger.since_ms = ms,
+                (DUE, [Some(ms), Some(number), _]) => (ledger.due_ms, ledger.number) = (ms, number),
+                (DONE, [Some(number), ..]) => ledger.done = number,
+                (key, _) if key.starts_with(LEVELS) => ledger.levels.extend(value.split(' ').filter_map(entry)),
+                _unknown => {}
+            }
+        }
+        ledger
+    }
+
+    /// Whether a run of this number is recorded, without reading the whole ledger.
+    pub fn has_run(state: &State, policy: &Policy, number: u64) -> bool {
+        let prefix = format!("{number}:");
+        let levels = stored(state, policy).filter(|(key, _)| key.starts_with(LEVELS));
+        levels.flat_map(|(_, value)| value.split(' ')).any(|entry| entry.starts_with(&prefix))
+    }
+
+    /// The recorded level of a volume's snapshot.
+    pub fn level(&self, number: u64, volume: VolumeId) -> Option<usize> {
+        self.levels.get(&(number, Some(volume))).or_else(|| self.levels.get(&(number, None))).copied()
+    }
+
+    /// The command that stores it; none if it is stored already.
+    pub fn save(&self, state: &State, policy: &Policy) -> Option<Body> {
+        let mut labels = self.labels();
+        for (key, value) in stored(state, policy) {
+            // An empty value removes a label.
+            if labels.entry(key.clone()).or_default().as_str() == value {
+                labels.remove(key);
+            }
+        }
+        let (kind, name) = (EntityKind::Schedule.into(), policy.name.clone());
+        (!labels.is_empty()).then_some(Body::SetLabels(proto::SetLabels { kind, name, labels }))
+    }
+
+    fn labels(&self) -> BTreeMap<String, String> {
+        let mut chunks: Vec<String> = Vec::new();
+        for ((number, volume), level) in self.levels.iter().rev() {
+            let entry = format!("{number}:{level}{}", volume.map(|id| format!(":{id}")).unwrap_or_default());
+            match chunks.last_mut().filter(|chunk| chunk.len() + 1 + entry.len() <= MAX_LABEL_BYTES) {
+                Some(chunk) => chunk.extend([" ", &entry]),
+                None => chunks.push(entry),
+            }
+        }
+        let levels = (0..MAX_LEVEL_LABELS).map(|n| format!("{LEVELS}{n}")).zip(chunks);
+        let others = [
+            (ORIGIN, self.origin_ms.map(|ms| ms.to_string())),
+            (SINCE, (self.since_ms != 0).then(|| self.since_ms.to_string())),
+            (DUE, (self.number != 0).then(|| format!("{}:{}", self.due_ms, self.number))),
+            (DONE, (self.done != 0).then(|| self.done.to_string())),
+        ];
+        others.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).chain(levels).collect()
+    }
+}
+
+/// Whether a label belongs to a ledger. Users neither see nor change those.
+pub fn is_reserved(kind: EntityKind, key: &str) -> bool {
+    kind == EntityKind::Schedule && ([ORIGIN, SINCE, DUE, DONE].contains(&key) || key.starts_with(LEVELS))
+}
+
+fn stored<'a>(state: &'a State, policy: &Policy) -> impl Iterator<Item = (&'a String, &'a String)> + use<'a> {
+    let row = state.properties_of(Entity { kind: EntityKind::Schedule, id: policy.id.0 });
+    row.into_iter().flat_map(|row| &row.labels).filter(|(key, _)| is_reserved(EntityKind::Schedule, key))
+}
+
+fn numbers(text: &str) -> [Option<u64>; 3] {
+    let mut parts = text.split(':');
+    std::array::from_fn(|_| parts.next()?.parse().ok())
+}
+
+fn entry(text: &str) -> Option<((u64, Option<VolumeId>), usize)> {
+    let [number, level, volume] = numbers(text);
+    Some(((number?, volume.map(VolumeId)), level?.try_into().ok()?))
+}

@@ -1,0 +1,15 @@
+//! The leader's decisions about snapshot schedules. Pure: the state and two clocks come in, commands go out; `api::schedules`
+//! proposes them.
+//!
+//! Reading order: `timetable` (when ticks are), `ledger` (what is remembered), `retention` (what stays), `scheduler` (what to do next).
+//!
+//! **Invariant:** every command is one that release 0.3.0 applies, so running a schedule never prevents a downgrade.
+
+pub mod ledger;
+pub mod retention;
+mod scheduler;
+mod timetable;
+
+pub use ledger::Ledger;
+pub use scheduler::{FAILURE_PREFIX, Failure, Scheduler, next_in_ms, prepare_change};
+pub use timetable::{Clocks, time_zone};

@@ -1,0 +1,124 @@
+//! Which snapshots belong to a schedule, and which of them are too many.
+//!
+//! A snapshot belongs to the schedule that took it for as long as it is called `SCHEDULE.N`. Its level is the one in the ledger.
+//! `RunTick` records none, so its snapshots have the level that follows from their minute; [`pin_levels`] records those before the
+//! schedule changes.
+
+use std::collections::BTreeSet;
+
+use pflex_proto::ids::VolumeId;
+
+use super::Ledger;
+use crate::state::{
+    State,
+    model::{Cut, Minute, Policy, Purpose, Tick, Volume},
+};
+
+/// A snapshot of a schedule.
+#[derive(Clone, Copy, Debug)]
+pub struct Kept<'a> {
+    /// Its row.
+    pub snapshot: &'a Volume,
+    /// The N in its name.
+    pub number: u64,
+    /// The level that it was taken at.
+    pub level: usize,
+}
+
+/// The schedule that a snapshot belongs to, and its number there.
+pub fn owner<'a>(state: &'a State, snapshot: &Volume) -> Option<(&'a Policy, u64)> {
+    let (name, number) = split_name(snapshot)?;
+    let policy = state.policy_by_name(name)?;
+    was_taken_by(policy, snapshot, number, || Ledger::has_run(state, policy, number)).then_some((policy, number))
+}
+
+/// A snapshot with its number and level, if it belongs to this schedule.
+pub fn member<'a>(policy: &Policy, ledger: &Ledger, snapshot: &'a Volume) -> Option<Kept<'a>> {
+    let (_, number) = split_name(snapshot).filter(|(name, _)| *name == policy.name)?;
+    let recorded = ledger.level(number, snapshot.of?);
+    let level = recorded.unwrap_or_else(|| policy.level(Minute(number)));
+    was_taken_by(policy, snapshot, number, || recorded.is_some()).then_some(Kept { snapshot, number, level })
+}
+
+/// The schedule's snapshots of a volume, the newest first.
+pub fn kept<'a>(state: &'a State, policy: &Policy, ledger: &Ledger, volume: &Volume) -> Vec<Kept<'a>> {
+    let mut kept: Vec<_> = state.snapshots_of(volume).filter_map(|snapshot| member(policy, ledger, snapshot)).collect();
+    kept.sort_by_key(|one| std::cmp::Reverse(one.snapshot.id));
+    kept
+}
+
+/// Those of `kept` that exceed `keep`, counting one more of level `incoming`. Levels that `keep` lacks count as its last one.
+pub fn surplus<'a>(kept: &[Kept<'a>], keep: &[u32], incoming: Option<usize>) -> Vec<&'a Volume> {
+    let mut room = keep.to_vec();
+    let mut take_room = |level: usize| {
+        let left = room.iter_mut().take(level + 1).last();
+        left.is_none_or(|left| std::mem::replace(left, left.saturating_sub(1)) > 0)
+    };
+    if let Some(level) = incoming {
+        take_room(level);
+    }
+    kept.iter().filter(|one| !take_room(one.level) && one.snapshot.frozen).map(|one| one.snapshot).collect()
+}
+
+/// The snapshots that the schedule keeps now and would delete with another retention.
+pub fn lost_with<'a>(state: &'a State, policy: &Policy, keep: &[u32]) -> Vec<&'a Volume> {
+    let ledger = Ledger::of(state, policy);
+    let lost_of = |volume| {
+        let kept = kept(state, policy, &ledger, volume);
+        let anyway: BTreeSet<VolumeId> = surplus(&kept, &policy.keep, None).iter().map(|row| row.id).collect();
+        surplus(&kept, keep, None).into_iter().rev().filter(move |row| !anyway.contains(&row.id))
+    };
+    state.followers(policy.id).flat_map(lost_of).collect()
+}
+
+/// Whether the end of a `RunTick` cut would delete a snapshot of this volume that must stay. That command derives levels from the
+/// present retention and ignores names, and it must go on doing so on members of every release.
+pub fn tick_deletes_too_much(state: &State, policy: &Policy, ledger: &Ledger, minute: Minute, volume: &Volume) -> bool {
+    let incoming = ledger.level(minute.0, volume.id).unwrap_or_else(|| policy.level(minute));
+    let allowed = surplus(&kept(state, policy, ledger, volume), &policy.keep, Some(incoming));
+    let deleted = state.surplus_of_tick(policy, minute, volume);
+    deleted.iter().any(|row| row.frozen && !allowed.iter().any(|other| other.id == row.id))
+}
+
+/// The same for an open cut, whose schedule or snapshots may have changed since it began.
+pub fn cut_deletes_too_much(state: &State, cut: &Cut) -> bool {
+    let Purpose::Tick(tick) = cut.purpose else { return false };
+    let Some(policy) = state.policy(tick.policy) else { return false };
+    let ledger = Ledger::of(state, policy);
+    let mut volumes = cut.volumes.iter().filter_map(|one| state.volume(one.volume));
+    volumes.any(|volume| tick_deletes_too_much(state, policy, &ledger, tick.minute, volume))
+}
+
+/// The tick of the schedule whose cut is open.
+pub fn open_tick(state: &State, policy: &Policy) -> Option<Minute> {
+    state.all_cuts().find_map(|cut| match cut.purpose {
+        Purpose::Tick(Tick { policy: id, minute }) if id == policy.id => Some(minute),
+        _other => None,
+    })
+}
+
+/// Records the level of every snapshot of the schedule, and forgets the runs that have none left.
+pub fn pin_levels(state: &State, policy: &Policy, ledger: &mut Ledger) {
+    let members = state.all_snapshots().filter_map(|snapshot| member(policy, ledger, snapshot));
+    let mut numbers: BTreeSet<u64> = members.map(|one| one.number).collect();
+    numbers.extend(open_tick(state, policy).map(|minute| minute.0));
+    let newest = ledger.number;
+    ledger.levels.retain(|(number, _), _| *number == newest || numbers.contains(number));
+    for number in numbers {
+        ledger.levels.entry((number, None)).or_insert_with(|| policy.level(Minute(number)));
+    }
+}
+
+/// `SCHEDULE` and `N` of `VOLUME@SCHEDULE.N`.
+fn split_name(snapshot: &Volume) -> Option<(&str, u64)> {
+    let (name, number) = snapshot.name.rsplit_once('@')?.1.rsplit_once('.')?;
+    Some((name, number.parse().ok().filter(|_| !number.starts_with('0'))?))
+}
+
+fn was_taken_by(policy: &Policy, snapshot: &Volume, number: u64, is_recorded: impl FnOnce() -> bool) -> bool {
+    match snapshot.tick {
+        Some(tick) => tick == Tick { policy: policy.id, minute: Minute(number) },
+        // Cuts and schedules share their ids. An older snapshot is of an earlier schedule with the same name.
+        None => snapshot.taken.is_some_and(|cut| cut.0 > policy.id.0) && is_recorded(),
+    }
+}

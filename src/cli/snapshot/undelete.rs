@@ -1,0 +1,30 @@
+//! `pflex snapshot restore` for a snapshot whose volume was deleted: the volume returns under its name.
+
+use pflex_proto::pb::{UndeleteVolumeRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient};
+
+use super::{FRESH, Tool, one, print_restored, volume_of};
+use crate::{
+    client::{Session, ask, change},
+    confirm::{ConfirmArgs, confirm_to},
+    error::{Exit, Failure},
+};
+
+pub(super) async fn volume_is_gone(session: &Session, snapshot: &Volume) -> Result<bool, Failure> {
+    let (what, id) = (format!("find the volume of {}", snapshot.name), format!("id:{}", snapshot.snapshot_of));
+    match ask!(session, &what, FRESH, AdminClient.list_volumes(one(FRESH, &id))) {
+        Err(failure) if failure.exit() == Exit::NotFound => Ok(true),
+        found => found.map(|_| false),
+    }
+}
+
+pub(super) async fn run(tool: &Tool, session: &Session, snapshot: Volume, args: ConfirmArgs) -> Result<(), Failure> {
+    let name = volume_of(&snapshot);
+    let what = format!("bring back the deleted volume {name} from {}", snapshot.name);
+    if !confirm_to(args, &what, &name)? {
+        return Ok(());
+    }
+    let request = UndeleteVolumeRequest { request: None, snapshot: snapshot.name.clone() };
+    let volume = change!(session, &what, SnapshotsClient.undelete(request))?;
+    eprintln!("volume {name} is back, with a new id and without its mappings, labels and schedule");
+    print_restored(tool, &volume, snapshot, None)
+}
