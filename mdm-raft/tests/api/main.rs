@@ -8,6 +8,7 @@ mod bad_input;
 mod cluster;
 mod deposed;
 mod doubling;
+mod dry_run;
 mod exactly_once;
 mod guard;
 mod health;
