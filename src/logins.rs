@@ -188,6 +188,14 @@ pub(crate) fn forget(mdm: &[Endpoint]) -> Result<(), Failure> {
     save(&file)
 }
 
+/// A new cluster is at these addresses, and would refuse the logins of the one before.
+pub(crate) fn forget_stale(mdm: &[Endpoint]) {
+    // If the file is damaged or read-only, the next command that needs it says so.
+    if find(mdm).is_ok_and(|login| login.is_some()) {
+        drop(forget(mdm));
+    }
+}
+
 fn path() -> Result<PathBuf, Failure> {
     context::path().map(|path| path.with_file_name("logins.toml"))
 }

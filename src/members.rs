@@ -96,6 +96,16 @@ pub(crate) fn forget(members: &[Endpoint]) {
     save(&heard);
 }
 
+/// These addresses belong to cluster `id` now; any other cluster that had one of them is forgotten.
+pub(crate) fn forget_others(id: ClusterId, members: &[Endpoint]) {
+    let mut heard = load();
+    let before = heard.clusters.len();
+    heard.clusters.retain(|cluster| cluster.id == id || !cluster.mdm.iter().any(|member| members.contains(member)));
+    if heard.clusters.len() < before {
+        save(&heard);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

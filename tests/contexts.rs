@@ -3,6 +3,11 @@
 
 mod kit;
 
+use std::{
+    io::Write as _,
+    process::{Command, Stdio},
+};
+
 use kit::{Cluster, stderr};
 
 const SMALL: &str = "--mdm 1 --sds 1 --sdc 0";
@@ -70,4 +75,22 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     assert!(stderr(&output).contains("--context, which takes local, or --mdm"), "{}", stderr(&output));
     assert_eq!(volumes("local"), "demo\nof-first\n");
     drop(first);
+}
+
+#[test]
+fn the_first_change_in_a_new_cluster_on_the_same_ports_works() {
+    let cluster = Cluster::start_of("--mdm 3 --sds 1 --sdc 0");
+    // The command line remembers the cluster's id and members, and a login.
+    cluster.expect(0, "status");
+    for words in ["user create alice --role admin", "login alice"] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
+        command.args(words.split(' ')).arg("--password-stdin").stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut child = command.env_clear().env("HOME", cluster.dir().join("..")).spawn().expect("the binary runs");
+        writeln!(child.stdin.take().expect("it is piped"), "correct horse battery").expect("it reads");
+        assert!(child.wait().expect("it ends").success(), "{words}");
+    }
+    let (dir, offset) = (cluster.dir().display().to_string(), cluster.at(0).port());
+    cluster.expect(0, &format!("down --wipe --yes --dir {dir}"));
+    cluster.expect(0, &format!("up --no-mgmt {SMALL} --device-size 1GiB --port-offset {offset} --dir {dir}"));
+    cluster.expect(0, "pool create first --domain default");
 }

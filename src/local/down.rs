@@ -16,7 +16,7 @@ use super::{
     marker::{self, Marker},
 };
 use crate::{
-    confirm::{ConfirmArgs, confirm},
+    confirm::{ConfirmArgs, confirm_to},
     context::{self, ContextFile},
     error::{Exit, Failure},
     options::Options,
@@ -56,7 +56,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     let layout = marker.layout(dir.clone());
     if args.wipe {
         let name = dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned();
-        if !confirm(args.confirm, &format!("the cluster in {} and all its data", dir.display()), &name)? {
+        if !confirm_to(args.confirm, &format!("remove the cluster in {} and all its data", dir.display()), &name)? {
             return Ok(());
         }
     } else if args.confirm.dry_run {

@@ -32,6 +32,7 @@ use crate::{
     context::{self, ContextFile},
     daemon,
     error::{Exit, Failure},
+    logins, members,
     options::Options,
     output::{self, Document, Format, Record},
     target::Target,
@@ -219,6 +220,7 @@ impl Up {
     async fn start(&mut self) -> Result<ClusterStatus, Failure> {
         let deadline = Instant::now() + self.patience;
         self.make()?;
+        self.forget_earlier_cluster();
         self.say_what_starts();
         self.launch(Kind::Mdm, |_, _| true)?;
         let complete = self.marker.complete;
@@ -376,6 +378,15 @@ impl Up {
         }
         drop(std::fs::remove_file(self.layout.dir().join(super::marker::FILE)));
         true
+    }
+
+    /// Another cluster may have had these ports. Commands would send its id or its login, and be refused.
+    fn forget_earlier_cluster(&self) {
+        let mdm = self.layout.mdm_members(self.plan.counts.mdm);
+        members::forget_others(self.marker.cluster_id, &mdm);
+        if !self.marker.complete {
+            logins::forget_stale(&mdm);
+        }
     }
 
     /// Commands go to this cluster from now on. Returns the context that names it; without one the cluster is no worse, only

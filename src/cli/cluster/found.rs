@@ -18,6 +18,7 @@ use crate::{
     context::{self, ContextFile},
     daemon::{Certificates, MDM_API, MDM_RAFT, make_private, name_certificates},
     error::{Exit, Failure},
+    logins, members,
     output::{Document, Record},
     units::parse_host,
 };
@@ -77,6 +78,9 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
     // Last: without it nothing was begun.
     write_config(&path, &file)?;
     eprintln!("the password of {user} is shown this once");
+    // An earlier cluster may have had this address.
+    members::forget_others(file.cluster, std::slice::from_ref(&api));
+    logins::forget_stale(std::slice::from_ref(&api));
     if !for_service {
         if let Err(failure) = enter(address, api, certificates.dir()) {
             eprintln!("this user's context file does not have the cluster: {failure}");
