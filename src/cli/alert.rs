@@ -84,22 +84,22 @@ pub(super) enum Verb {
     Email(Mail),
 }
 
-/// By which server, from whom, to whom. What is not given is not kept from before, but for the password.
+/// By which server, from whom, to whom. With the same server as before, what is not given stays.
 #[derive(clap::Args, Debug)]
 pub(super) struct Mail {
     /// The mail server.
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "off")]
     server: Option<String>,
-    /// How the server is spoken to.
-    #[arg(long, value_enum, default_value = "starttls")]
-    encryption: Encryption,
+    /// How the server is spoken to [default for a new server: starttls].
+    #[arg(long, value_enum)]
+    encryption: Option<Encryption>,
     /// Whom the mails are from.
     #[arg(long, value_name = "ADDRESS", required_unless_present = "off")]
     from: Option<String>,
     /// Who gets them.
     #[arg(long, value_name = "ADDRESS,...", required_unless_present = "off")]
     to: Option<String>,
-    /// The name at the server, if it asks for one. Its password is asked for; an empty one keeps that which is set.
+    /// The name at the server, if it asks for one; '' for none. Its password is asked for; an empty one keeps that which is set.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     #[command(flatten)]
@@ -137,19 +137,19 @@ impl Mail {
     /// As the console's API takes it.
     fn values(&self) -> Result<Json, Failure> {
         let password = match (&self.user, &self.server) {
-            (Some(user), Some(server)) => self.password.ask(&format!("{user} at {server}"))?,
+            (Some(user), Some(server)) if !user.is_empty() => self.password.ask(&format!("{user} at {server}"))?,
             _ => String::new(),
         };
-        let encryption = self.encryption.word();
-        let [server, from, to, user] =
-            [&self.server, &self.from, &self.to, &self.user].map(|given| given.as_deref().unwrap_or_default());
-        let mut values = json!({
-            "server": server, "encryption": encryption, "from": from, "to": to, "user": user, "password": password,
-        });
-        if let Some(name) = &self.ehlo_name {
-            values["ehlo_name"] = json!(name);
-        }
-        Ok(values)
+        let fields = [
+            ("server", self.server.as_deref()),
+            ("encryption", self.encryption.map(Encryption::word)),
+            ("from", self.from.as_deref()),
+            ("to", self.to.as_deref()),
+            ("user", self.user.as_deref()),
+            ("password", Some(password.as_str())),
+            ("ehlo_name", self.ehlo_name.as_deref()),
+        ];
+        Ok(fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
     }
 }
 
@@ -202,7 +202,16 @@ pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Res
             Ok(())
         }
         Verb::Email(mail) => {
-            say(&console.post("set e-mail", "alerts/email", &mail.values()?).await?);
+            let (what, mut values) = ("set e-mail", mail.values()?);
+            let answer = match console.post(what, "alerts/email", &values).await {
+                // The console of release 0.3.0 has no default.
+                Err(failure) if failure.to_string().contains("`encryption` is missing") => {
+                    values["encryption"] = json!(Encryption::Starttls.word());
+                    console.post(what, "alerts/email", &values).await
+                }
+                answer => answer,
+            };
+            say(&answer?);
             Ok(())
         }
     }

@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - Objects are read from the MDM leader and changed by id, with the token of the user. The gateway keeps no copy of them.
-//! - A setting is carried out, holds already, or is refused. None is accepted and forgotten.
+//! - A setting is carried out, holds already, or is refused. None is accepted and forgotten. Unknown fields of a change are
+//!   named in a `Warning` header.
 //! - Every error is JSON.
 
 mod call;
@@ -36,7 +37,7 @@ use self::{
     params::Params,
     route::Route,
 };
-use crate::web::{App, Browser, Neighbour};
+use crate::web::{App, Browser, Neighbour, unknown};
 pub(crate) use route::is_gateway_path;
 
 /// Enough for a group of 1,024 snapshots, or the ids of 10,000 volumes.
@@ -103,7 +104,15 @@ async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Resp
         }
         Route::Version => admit().await.map(|_| json!(version))?,
         Route::Read(query) => admit().await?.read(query, &params).await?,
-        Route::Change(change) => admit().await?.change(change, &params).await?,
+        Route::Change(change) => {
+            let call = admit().await?;
+            params.refuse_unsafe_fields()?;
+            let mut response = Json(call.change(change, &params).await?).into_response();
+            if let Some(warning) = params.ignored() {
+                unknown::warn(&mut response, &warning);
+            }
+            return Ok(response);
+        }
     };
     Ok(Json(value).into_response())
 }

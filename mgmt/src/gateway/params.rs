@@ -1,5 +1,10 @@
 //! The body of a request. Clients send numbers and booleans as text or as JSON's own, and null or empty text for a field that they
-//! leave out. Fields that nobody asks for are ignored.
+//! leave out. Fields that nobody asks for are ignored, and named in the reply.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
 use serde_json::{Map, Value};
 
@@ -8,10 +13,15 @@ use super::{
     id::{Id, Kind},
     name,
 };
+use crate::web::unknown;
 
 /// A JSON object of a request.
 #[derive(Default, Debug)]
-pub(super) struct Params(Map<String, Value>);
+pub(super) struct Params {
+    fields: Map<String, Value>,
+    /// The keys that were asked for so far.
+    read: Mutex<BTreeSet<String>>,
+}
 
 /// A type that a field can have.
 pub(super) trait Field: Sized {
@@ -27,11 +37,36 @@ impl Params {
         }
         let object = serde_json::from_slice::<Option<_>>(body);
         let object = object.map_err(|error| Error::malformed(format!("The body is not a JSON object: {error}")))?;
-        Ok(Self(object.unwrap_or_default()))
+        Ok(Self::of(object.unwrap_or_default()))
+    }
+
+    fn of(fields: Map<String, Value>) -> Self {
+        Self { fields, read: Mutex::default() }
+    }
+
+    /// Refuses fields, at any depth, that no request has and that must not be ignored.
+    pub(super) fn refuse_unsafe_fields(&self) -> Result<()> {
+        unsafe_field(&self.fields).map_or(Ok(()), |why| Err(Error::malformed(why)))
+    }
+
+    /// After the request: a warning that names the top-level fields that had no effect.
+    pub(super) fn ignored(&self) -> Option<String> {
+        let read = self.keys_read();
+        let ignored = self.fields.iter().filter(|(key, value)| !read.contains(*key) && !value.is_null());
+        unknown::ignored(&ignored.map(|(key, _)| key.as_str()).collect::<Vec<_>>())
+    }
+
+    fn value(&self, key: &str) -> Option<&Value> {
+        self.keys_read().insert(key.to_owned());
+        self.fields.get(key)
+    }
+
+    fn keys_read(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn get<T: Field>(&self, key: &str) -> Result<Option<T>> {
-        let given = self.0.get(key).filter(|value| !value.is_null() && value.as_str() != Some(""));
+        let given = self.value(key).filter(|value| !value.is_null() && value.as_str() != Some(""));
         let wrong = || Error::malformed(format!("{key} must be {}", T::EXPECTED));
         given.map(|value| T::read(value).ok_or_else(wrong)).transpose()
     }
@@ -42,7 +77,7 @@ impl Params {
 
     /// For `allSdcs` and `allIds`, where empty text means yes.
     pub(super) fn is_set(&self, key: &str) -> bool {
-        self.0.get(key).is_some_and(|value| value.as_str() == Some("") || bool::read(value) == Some(true))
+        self.value(key).is_some_and(|value| value.as_str() == Some("") || bool::read(value) == Some(true))
     }
 
     pub(super) fn id(&self, key: &str, kind: Kind) -> Result<Id> {
@@ -69,6 +104,13 @@ impl Params {
     pub(super) fn read_only(&self, key: &str) -> Result<Option<bool>> {
         Ok(self.word(key, &["ReadOnly", "ReadWrite"])?.map(|mode| mode == "ReadOnly"))
     }
+}
+
+fn unsafe_field(fields: &Map<String, Value>) -> Option<String> {
+    fields.iter().find_map(|(key, value)| {
+        let nested = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+        unknown::refusal(key, value).or_else(|| nested.iter().filter_map(Value::as_object).find_map(unsafe_field))
+    })
 }
 
 pub(super) fn missing(key: &str) -> Error {
@@ -112,7 +154,7 @@ impl Field for bool {
 impl Field for Params {
     const EXPECTED: &'static str = "an object";
     fn read(value: &Value) -> Option<Self> {
-        value.as_object().cloned().map(Self)
+        value.as_object().cloned().map(Self::of)
     }
 }
 
@@ -126,6 +168,17 @@ impl<T: Field> Field for Vec<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unread_fields_are_named_and_encryption_is_refused_at_any_depth() {
+        let params = Params::parse(br#"{"name": "a", "volumeClass": "x", "unset": null}"#).unwrap();
+        params.need::<String>("name").unwrap();
+        params.refuse_unsafe_fields().unwrap();
+        assert_eq!(params.ignored().unwrap(), "unknown fields were ignored: `volumeClass`");
+        for body in [r#"{"encrypted": "TRUE"}"#, r#"{"snapshotDefs": [{"encrypted": true}]}"#] {
+            assert!(Params::parse(body.as_bytes()).unwrap().refuse_unsafe_fields().is_err(), "{body}");
+        }
+    }
 
     #[test]
     fn values_count_as_text_and_as_json() {

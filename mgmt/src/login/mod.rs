@@ -5,6 +5,6 @@ mod session;
 mod sessions;
 mod viewer;
 
-pub(crate) use session::{Session, Tokens};
+pub(crate) use session::{Notice, Session, Tokens};
 pub(crate) use sessions::{Credentials, LoginError, Sessions};
 pub(crate) use viewer::{Viewer, is_of_this_site};

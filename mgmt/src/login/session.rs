@@ -40,6 +40,13 @@ pub(crate) struct Tokens {
     pub(crate) refresh: String,
 }
 
+/// The result of an action, which the next page shows once.
+#[derive(Debug)]
+pub(crate) struct Notice {
+    pub(crate) text: String,
+    pub(crate) warnings: Vec<String>,
+}
+
 /// See the module.
 pub(crate) struct Session {
     /// Of the cookie.
@@ -57,7 +64,7 @@ pub(crate) struct Session {
     /// This viewer's own: every call of it carries the access token.
     caller: Caller,
     /// What the next page says about the change before it.
-    notice: Mutex<Option<String>>,
+    notice: Mutex<Option<Notice>>,
 }
 
 impl Session {
@@ -154,11 +161,11 @@ impl Session {
         tokens(&reply, &old.refresh).ok_or_else(|| MdmError::Refused(Box::new(no_token())))
     }
 
-    pub(crate) fn say(&self, notice: String) {
+    pub(crate) fn say(&self, notice: Notice) {
         *self.notice.lock().expect("no code panics while it holds this lock") = Some(notice);
     }
 
-    pub(crate) fn take_notice(&self) -> Option<String> {
+    pub(crate) fn take_notice(&self) -> Option<Notice> {
         self.notice.lock().expect("no code panics while it holds this lock").take()
     }
 }

@@ -20,7 +20,7 @@ use super::{
     action::{ACTIONS, Given, Refusal},
     lists::List,
     pages::{status_of, status_of_error},
-    table,
+    table, unknown,
     why::Object,
 };
 use crate::{
@@ -49,7 +49,7 @@ pub(super) async fn list(
         Ok(table) => table.arranged(&query),
         Err(error) => return refused(status_of_error(&error), &explain(&error)),
     };
-    match query.format.as_str() {
+    let mut response = match query.format.as_str() {
         "" | "json" => Json(table.json()).into_response(),
         "csv" => {
             let name = format!("attachment; filename=\"pflex-{}.csv\"", list.path().trim_start_matches('/'));
@@ -57,7 +57,11 @@ pub(super) async fn list(
             ([(header::CONTENT_TYPE, kind), (header::CONTENT_DISPOSITION, name)], table.csv()).into_response()
         }
         _ => refused(StatusCode::BAD_REQUEST, "`format` is `json` or `csv`"),
+    };
+    if let Some(warning) = &table.warning {
+        unknown::warn(&mut response, warning);
     }
+    response
 }
 
 /// The verdict, as on the overview.
@@ -160,6 +164,7 @@ pub(super) async fn perform(
     viewer: Viewer,
     headers: HeaderMap,
     Path((list, verb)): Path<(String, String)>,
+    Query(query): Query<Vec<(String, String)>>,
     body: Result<Json<Value>, JsonRejection>,
 ) -> Response {
     let body = match body {
@@ -174,10 +179,11 @@ pub(super) async fn perform(
     let outcome = match (viewer.asked_for_it(proof), Given::from_json(body)) {
         (false, _) => Err(Refusal::Forged),
         (true, Err(refusal)) => Err(refusal),
-        (true, Ok(given)) => super::action::perform(action, &app, &viewer, &given).await,
+        (true, Ok(given)) => super::action::run(action, &app, &viewer, &given, &query.into()).await,
     };
     match outcome {
-        Ok(said) => Json(json!({"done": said})).into_response(),
+        Ok(done) if done.warnings.is_empty() => Json(json!({"done": done.text})).into_response(),
+        Ok(done) => Json(json!({"done": done.text, "warnings": done.warnings})).into_response(),
         Err(refusal) => refused(status_of(&refusal), &refusal.to_string()),
     }
 }

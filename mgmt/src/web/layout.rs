@@ -49,7 +49,10 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
         @if page.at != "/" { section #verdict .verdict-line data-live aria-label="State of the cluster" { (verdict_line(&view)) } }
         p #unheard .notice.bad role="alert" hidden { "The console does not answer; what you see may be old." }
         main #main tabindex="-1" {
-            @if let Some(notice) = notice { p.notice role="status" { (notice) } }
+            @if let Some(notice) = notice {
+                p.notice role="status" { (notice.text) }
+                @for warning in notice.warnings { p.notice.bad role="alert" { "Warning: " (warning) "." } }
+            }
             (page.body)
         }
     };

@@ -309,12 +309,15 @@ impl List {
         let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned() });
         let view = app.monitor.view();
         let known = view.reading.clone().unwrap_or_default();
+        let mut warning = None;
         let rows = match self {
             Self::Volumes => {
                 let mut volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
                 // A snapshot is on the page of its volume, as long as that is there.
                 let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
                 volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
+                let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());
+                warning = pflex_common::guards::without_data(&empty.collect::<Vec<_>>());
                 let clients = names_of_clients(&known);
                 volumes.iter().map(|volume| of_volume(volume, &clients, &known)).collect()
             }
@@ -388,6 +391,6 @@ impl List {
                 reply.rows.iter().map(|row| of_refused(row, reply.log_time_ms, &known)).collect()
             }
         };
-        Ok(Table { columns: self.columns(), rows })
+        Ok(Table { columns: self.columns(), rows, warning })
     }
 }

@@ -21,6 +21,7 @@ mod snapshots;
 mod table;
 mod telemetry;
 mod trends;
+pub(crate) mod unknown;
 mod why;
 
 use std::{fmt::Write as _, net::IpAddr, sync::Arc};
@@ -75,6 +76,7 @@ pub(crate) fn router(app: Arc<App>) -> Router {
     routes()
         .router
         .fallback(other)
+        .layer(middleware::from_fn(unknown::name_parameters))
         .layer(DefaultBodyLimit::max(MOST_BODY_BYTES))
         .layer(middleware::map_response(guard::harden))
         .with_state(app)

@@ -18,6 +18,15 @@ const OTHERS: [(&str, &str, &[&str]); 7] = [
     ("/api/v1/openapi.json", "This document", &[]),
 ];
 
+const LIST_PARAMETERS: &[&str] = &["q", "sort", "down", "format"];
+
+/// The query parameters of a GET; none if the path is not of the API.
+pub(super) fn parameters(path: &str) -> Option<&'static [&'static str]> {
+    let list = path.strip_prefix("/api/v1")?;
+    let other = OTHERS.iter().find(|(other, ..)| *other == path).map(|(.., parameters)| *parameters);
+    other.or_else(|| List::ALL.iter().any(|known| known.path() == list).then_some(LIST_PARAMETERS))
+}
+
 pub(super) fn document() -> Value {
     let mut paths = Map::new();
     for (path, what, parameters) in OTHERS {
@@ -25,12 +34,15 @@ pub(super) fn document() -> Value {
     }
     for list in List::ALL {
         let what = format!("The list “{}”, filtered by `q`, as `json` or `csv`", list.title());
-        paths.insert(format!("/api/v1{}", list.path()), json!({"get": get(&what, &["q", "sort", "down", "format"])}));
+        paths.insert(format!("/api/v1{}", list.path()), json!({"get": get(&what, LIST_PARAMETERS)}));
     }
     for action in ACTIONS {
         let field = |field: &super::action::Field| (field.name.to_owned(), schema(field.kind, field.label));
         let properties: Map<_, _> = action.fields.iter().map(field).collect();
-        let required = action.fields.iter().filter(|field| !matches!(field.kind, Kind::Secret | Kind::Optional));
+        let required = action
+            .fields
+            .iter()
+            .filter(|field| !field.is_optional && !matches!(field.kind, Kind::Secret | Kind::Optional));
         let required: Vec<_> = required.map(|field| field.name).collect();
         let body = json!({"type": "object", "properties": properties, "required": required});
         let post = json!({
@@ -38,7 +50,7 @@ pub(super) fn document() -> Value {
             "description": action.what,
             "requestBody": {"required": true, "content": {"application/json": {"schema": body}}},
             "responses": {
-                "200": {"description": "It was done; `done` says what."},
+                "200": {"description": "It was done; `done` says what, and `warnings`, if present, lists risks and ignored fields."},
                 "default": {"description": "It was not done; `error` says why."},
             },
         });
@@ -98,7 +110,7 @@ mod tests {
             let body = &document["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"];
             body["required"].clone()
         };
-        assert_eq!(required("/api/v1/alerts/email"), json!(["encryption"]));
+        assert_eq!(required("/api/v1/volumes/limit"), json!(["volume", "client"]));
         assert_eq!(required("/api/v1/volumes/create"), json!(["name", "pool", "size"]));
     }
 }

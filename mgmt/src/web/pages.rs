@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::{
     App,
-    action::{ACTIONS, Given, Place, Refusal, Typed, forms, typed},
+    action::{ACTIONS, Action, Given, Place, Refusal, Typed, forms, risk, run, typed},
     layout::{self, Page},
     lists::List,
     overview::alert_cards,
@@ -25,6 +25,9 @@ use crate::{
     cluster::{ask, explain, is_logged_out},
     login::Viewer,
 };
+
+/// The form field by which a person accepts the risk of an action.
+const CONFIRMED: &str = "confirmed";
 
 /// The page of a list.
 pub(super) async fn list(
@@ -50,6 +53,7 @@ pub(super) async fn list(
         @if let Some(told) = &told { p.hint {
             @if told.is_empty() { "Alerts are shown here only: nobody is told." } @else { "Alerts go to " (told.join(" and ")) "." }
         } }
+        @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
         @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
         @if list == List::Members && viewer.may(UserRole::Admin) { (super::backup::offer()) }
         (forms(Place::List(list), "", &viewer, &known, &typed, &[]))
@@ -95,17 +99,25 @@ pub(super) async fn perform(
     let Some(action) = ACTIONS.iter().find(|action| action.path == path) else {
         return layout::failure(StatusCode::NOT_FOUND, "There is no such action", &path);
     };
-    let given = Given::from(pairs);
-    let outcome = match viewer.asked_for_it(given.raw("csrf")) {
-        true => super::action::perform(action, &app, &viewer, &given).await,
-        false => Err(Refusal::Forged),
-    };
+    let mut given = Given::from(pairs);
+    let (is_genuine, is_confirmed) = (viewer.asked_for_it(&given.take("csrf")), given.take(CONFIRMED) == "yes");
     let back = match action.place {
         Place::Object(list) if !path.ends_with("/delete") => {
             format!("{}/{}", list.path(), super::encoded(given.raw(action.fields[0].name)))
         }
         Place::Object(list) | Place::List(list) => list.path().to_owned(),
         Place::Alert => List::Alerts.path().to_owned(),
+    };
+    if is_genuine
+        && !is_confirmed
+        && let Some(risk) = risk(action, &viewer, &given).await
+    {
+        let body = confirmation(action, &viewer, &given, &risk, &back);
+        return layout::page(&app, &viewer, Page { title: action.title, at: "", body });
+    }
+    let outcome = match is_genuine {
+        true => run(action, &app, &viewer, &given, &Given::default()).await,
+        false => Err(Refusal::Forged),
     };
     match outcome {
         Ok(said) => {
@@ -125,6 +137,21 @@ pub(super) async fn perform(
             *response.status_mut() = status_of(&refusal);
             response
         }
+    }
+}
+
+/// Names the risk of an action, with a button that submits its form again.
+fn confirmation(action: &Action, viewer: &Viewer, given: &Given, risk: &str, back: &str) -> Markup {
+    html! {
+        h1 { (action.title) }
+        p.notice.bad role="alert" { "Nothing was changed yet: " (risk) "." }
+        form #confirm method="post" action={ "/do/" (action.path) } {
+            input type="hidden" name="csrf" value=(viewer.csrf());
+            input type="hidden" name=(CONFIRMED) value="yes";
+            @for (name, value) in given.pairs() { input type="hidden" name=(name) value=(value); }
+            button.grave { (action.title) " anyway" }
+        }
+        p { a href=(back) { "Cancel" } }
     }
 }
 

@@ -104,6 +104,8 @@ pub(crate) type Column = (&'static str, &'static str);
 pub(crate) struct Table {
     pub(crate) columns: &'static [Column],
     pub(crate) rows: Vec<Vec<Cell>>,
+    /// Shown above the rows.
+    pub(crate) warning: Option<String>,
 }
 
 impl Table {
@@ -269,7 +271,11 @@ mod tests {
 
     fn table() -> Table {
         let row = |name: &str, size| vec![Cell::Text(name.into()), Cell::Bytes(size)];
-        Table { columns: &[("name", "Name"), ("size", "Size")], rows: vec![row("b", 9), row("=a", 10), row("<c>", 1)] }
+        Table {
+            warning: None,
+            columns: &[("name", "Name"), ("size", "Size")],
+            rows: vec![row("b", 9), row("=a", 10), row("<c>", 1)],
+        }
     }
 
     fn names(query: &str) -> Vec<String> {
@@ -317,7 +323,7 @@ mod tests {
     #[test]
     fn a_long_table_has_pages_and_one_beyond_the_last_is_the_last() {
         let rows = (0..250).map(|n| vec![Cell::Number(n)]).collect();
-        let table = Table { columns: &[("n", "N")], rows };
+        let table = Table { warning: None, columns: &[("n", "N")], rows };
         let page = table.markup(&Query { page: "99".into(), ..Query::default() }, "/api").into_string();
         assert!(page.contains("page 3 of 3") && page.contains(">249<") && !page.contains(">199<"));
     }

@@ -89,6 +89,10 @@ fn input(field: &Field, object: &str, known: &Reading, typed: Option<&str>, snap
                 (field.label)
                 input name=(field.name) type="password" autocomplete="new-password";
             },
+            Kind::Size | Kind::Number if field.is_optional => label {
+                (field.label)
+                input name=(field.name) autocomplete="off" placeholder="unchanged";
+            },
             Kind::Size => label { (field.label) input name=(field.name) required autocomplete="off" placeholder="10GiB"; },
             Kind::Number => label { (field.label) input name=(field.name) type="number" min="0" value="0" required; },
             Kind::Pool => (one_of(field, pools())),
@@ -118,7 +122,7 @@ mod tests {
         };
         let shown = |count| {
             let known = Reading { clients: (0..count).map(client).collect(), ..Reading::default() };
-            let field = Field { name: "client", label: "Client", kind: Kind::Client };
+            let field = Field { name: "client", label: "Client", kind: Kind::Client, is_optional: false };
             input(&field, "", &known, None, &[]).into_string()
         };
         assert!(shown(MOST_CHOICES).contains("<option>client-199</option>"));

@@ -74,6 +74,25 @@ impl Given {
         self.0.get(name).map_or("", String::as_str)
     }
 
+    /// Every name with its value.
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// Removes a value that is not meant for the action; empty if it was not given.
+    pub(crate) fn take(&mut self, name: &str) -> String {
+        self.0.remove(name).unwrap_or_default()
+    }
+
+    /// None if the value is absent or empty.
+    pub(crate) fn optional<T>(
+        &self,
+        name: &str,
+        read: impl FnOnce(&Self, &str) -> Result<T, Refusal>,
+    ) -> Result<Option<T>, Refusal> {
+        (!self.raw(name).trim().is_empty()).then(|| read(self, name)).transpose()
+    }
+
     /// A value that must be there.
     pub(crate) fn text(&self, name: &str) -> Result<String, Refusal> {
         match self.raw(name).trim() {

@@ -2,10 +2,10 @@
 
 use pflex_common::input::{NewSize, VolumeSize};
 use pflex_proto::pb::{
-    Access, ApproveSdcRequest, CreateVolumeRequest, DeleteRequest, DrainRequest, LimitMappingRequest, ListRequest,
-    MaintenanceRequest, MapVolumeRequest, MappingReply, RebalanceRequest, ResizeVolumeRequest, SetRebuildPolicyRequest,
-    StartScrubRequest, TransferLeaderRequest, UnmapVolumeRequest, WhoAmIRequest, admin_client::AdminClient,
-    cluster_client::ClusterClient, topology_client::TopologyClient, users_client::UsersClient, work_client::WorkClient,
+    ApproveSdcRequest, CreateVolumeRequest, DeleteRequest, DrainRequest, ListRequest, MaintenanceRequest, MappingReply,
+    RebalanceRequest, ResizeVolumeRequest, SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest,
+    UnmapVolumeRequest, WhoAmIRequest, admin_client::AdminClient, cluster_client::ClusterClient,
+    topology_client::TopologyClient, users_client::UsersClient, work_client::WorkClient,
 };
 
 use super::{
@@ -19,10 +19,7 @@ use crate::{
 };
 
 /// What was done, in a sentence.
-pub(crate) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
-    if !viewer.may(action.role) {
-        return Err(Refusal::Role);
-    }
+pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
     let caller = &viewer.caller;
     match action.verb {
         Verb::CreateVolume => {
@@ -34,11 +31,8 @@ pub(crate) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
         }
         Verb::MapVolume => {
             let (volume, sdc) = (given.text("volume")?, given.text("client")?);
-            let can_write = given.is("access", "read-write", "read-only")?;
-            let access = if can_write { Access::ReadWrite } else { Access::ReadOnly }.into();
-            let said = format!("Volume {volume} is mapped to {sdc}.");
-            let request = MapVolumeRequest { volume, sdc, access, ..Default::default() };
-            Ok(said + &pending(&change!(caller, AdminClient.map_volume(request))?))
+            let reply = super::mappings::map(viewer, given).await?;
+            Ok(format!("Volume {volume} is mapped to {sdc}.{}", pending(&reply)))
         }
         Verb::UnmapVolume => {
             let (volume, sdc) = (given.text("volume")?, given.text("client")?);
@@ -46,14 +40,7 @@ pub(crate) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
             let request = UnmapVolumeRequest { volume, sdc, ..Default::default() };
             Ok(said + &pending(&change!(caller, AdminClient.unmap_volume(request))?))
         }
-        Verb::LimitMapping => {
-            let (volume, sdc) = (given.text("volume")?, given.text("client")?);
-            let (iops_limit, bandwidth_limit) = (Some(given.number("iops")?), Some(given.rate("bandwidth")?));
-            let said = format!("The limits of volume {volume} on {sdc} are in force.");
-            let request = LimitMappingRequest { volume, sdc, iops_limit, bandwidth_limit, ..Default::default() };
-            change!(caller, AdminClient.limit_mapping(request))?;
-            Ok(said)
-        }
+        Verb::LimitMapping => super::mappings::limit(viewer, given).await,
         Verb::ResizeVolume => {
             let (name, size) = (given.text("volume")?, given.size::<NewSize>("size")?);
             let found = ask!(caller, AdminClient.list_volumes(ListRequest { stale: false, name: name.clone() }))?;

@@ -105,10 +105,16 @@ pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) label: &'static str,
     pub(crate) kind: Kind,
+    /// Absent or empty, it leaves things as they are.
+    pub(crate) is_optional: bool,
 }
 
 const fn field(name: &'static str, label: &'static str, kind: Kind) -> Field {
-    Field { name, label, kind }
+    Field { name, label, kind, is_optional: false }
+}
+
+const fn optional(name: &'static str, label: &'static str, kind: Kind) -> Field {
+    Field { name, label, kind, is_optional: true }
 }
 
 /// See the module.
@@ -133,7 +139,14 @@ const POOL: Field = field("pool", "Pool", Kind::Object);
 const SERVER: Field = field("server", "Server", Kind::Object);
 const DEVICE: Field = field("device", "Device", Kind::Object);
 const THE_CLIENT: Field = field("client", "Client", Kind::Object);
-const ACCESS: Kind = Kind::Choice(&[("read-write", "read and write"), ("read-only", "read only")]);
+const ACCESS: Kind = Kind::Choice(&[
+    ("default", "as it is; read and write if it is new"),
+    ("read-write", "read and write"),
+    ("read-only", "read only"),
+]);
+const IOPS: Field = optional("iops", "Requests per second", Kind::Number);
+const BANDWIDTH: Field = optional("bandwidth", "Bytes per second, like 100MB/s", Kind::Size);
+const EXCLUSIVE: Kind = Kind::Choice(&[("no", "map it anyway"), ("yes", "refuse")]);
 const USER: Field = field("name", "Name", Kind::Text);
 const PASSWORD: Field = field("password", "New password", Kind::Password);
 const ROLE: Field = field(
@@ -166,12 +179,13 @@ actions! {
         "It takes space only as it is written.",
         [field("name", "Name", Kind::Text), field("pool", "Pool", Kind::Pool), field("size", "Size, like 10GiB", Kind::Size)];
     MapVolume "volumes/map" Operator Place::Object(List::Volumes), "Map to a client",
-        "The client then serves it as a block device.", [VOLUME, CLIENT, field("access", "Access", ACCESS)];
+        "The client then serves it as a block device. A limit that is left empty stays as it is; 0 is no limit.",
+        [VOLUME, CLIENT, field("access", "Access", ACCESS), IOPS, BANDWIDTH, optional("exclusive", "If another client has it", EXCLUSIVE)];
     UnmapVolume "volumes/unmap" Operator Place::Object(List::Volumes), "Unmap from a client",
         "What uses it there gets errors from then on.", [VOLUME, CLIENT];
     LimitMapping "volumes/limit" Operator Place::Object(List::Volumes), "Limit a client",
-        "Requests beyond the limits wait. 0 is no limit.",
-        [VOLUME, CLIENT, field("iops", "Requests per second", Kind::Number), field("bandwidth", "Bytes per second, like 100MB/s", Kind::Size)];
+        "Requests beyond the limits wait. A limit that is left empty stays as it is; 0 is no limit.",
+        [VOLUME, CLIENT, IOPS, BANDWIDTH];
     ResizeVolume "volumes/resize" Operator Place::Object(List::Volumes), "Resize",
         "It grows while it is used. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB or +5G", Kind::Size)];
     Snapshots(SnapshotVerb::Take) "volumes/snapshot" Operator Place::Object(List::Volumes), "Take a snapshot",
@@ -225,7 +239,7 @@ actions! {
         "A test alert is sent now, and you see the answer.", [];
     Telling(TellingVerb::SetEmail) "alerts/email" Admin Place::List(List::Alerts), "Send alerts by e-mail",
         "Each alert is mailed when it is raised and when it is resolved. With all fields empty none is.",
-        [field("server", "Mail server, HOST:PORT", Kind::Optional), field("encryption", "Encryption", ENCRYPTION),
+        [field("server", "Mail server, HOST:PORT", Kind::Optional), optional("encryption", "Encryption", ENCRYPTION),
          field("from", "From, an address", Kind::Optional), field("to", "To, addresses with commas between them", Kind::Optional),
          field("user", "Name at the server, if it asks for one", Kind::Optional), field("password", "Password there; empty keeps the one that is set", Kind::Secret),
          field("ehlo_name", "EHLO name; empty uses this host's full name or its address", Kind::Optional)];

@@ -21,7 +21,8 @@ pub(super) async fn perform(verb: Verb, app: &App, given: &Given) -> Result<Stri
             Ok(said.to_owned())
         }
         Verb::SetEmail => {
-            let mail = mail(given, notifier.mail().await.as_ref())?;
+            let set = notifier.mail().await;
+            let mail = mail(&completed(given, set.as_ref()), set.as_ref())?;
             notifier.set_email(mail.as_ref()).await.map_err(Refusal::Value)?;
             Ok(mail.map_or_else(
                 || "Alerts are not mailed.".to_owned(),
@@ -43,6 +44,19 @@ pub(crate) async fn typed(notifier: &Notifier) -> Typed {
     let format = notifier.webhook_format().await.map(Format::name).unwrap_or_default().to_owned();
     mail.chain([(("alerts/webhook", "url"), notifier.webhook().await), (("alerts/webhook", "format"), format)])
         .collect()
+}
+
+/// A change for the server that is set keeps the fields that it leaves out. An empty field is not left out.
+fn completed(given: &Given, set: Option<&Mail>) -> Given {
+    let is_change = ["server", "from", "to", "user", "password"].iter().any(|name| !given.raw(name).is_empty());
+    let mut pairs: Vec<(String, String)> = vec![("encryption".to_owned(), Encryption::StartTls.word().to_owned())];
+    if let Some(typed) = set.filter(|_| is_change).map(Mail::typed)
+        && typed.iter().any(|(name, value)| *name == "server" && ["", value].contains(&given.raw("server").trim()))
+    {
+        pairs.extend(typed.map(|(name, value)| (name.to_owned(), value)));
+    }
+    pairs.extend(given.pairs().map(|(name, value)| (name.to_owned(), value.to_owned())));
+    pairs.into()
 }
 
 /// None if nothing is given. `set` is what was set before.
@@ -78,6 +92,20 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_change_of_the_recipients_keeps_the_login_and_another_server_does_not() {
+        let change = |set: Option<&Mail>, value| mail(&completed(&Given::from_json(value).unwrap(), set), set).unwrap();
+        let all = |to: &str| {
+            json!({"server": "mail.example.org:465", "encryption": "tls", "from": "p@example.org", "to": to,
+                   "user": "me", "password": "secret"})
+        };
+        let set = change(None, all("a@example.org"));
+        assert_eq!(change(set.as_ref(), json!({"to": "b@example.org"})), change(None, all("b@example.org")));
+        let other = json!({"server": "other.example.org:587", "from": "p@example.org", "to": "a@example.org"});
+        assert_eq!(change(set.as_ref(), other.clone()), change(None, other));
+        assert_eq!(change(set.as_ref(), json!({"encryption": "tls"})), None, "without addresses nothing is mailed");
+    }
 
     #[test]
     fn half_a_form_is_an_error_and_a_password_stays_at_its_server() {
