@@ -11,10 +11,11 @@ use pflex_common::{
 };
 use pflex_proto::{
     bearer::Bearer,
+    dry_run,
     status::{self, Reason},
 };
 use tokio::sync::Mutex;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Response, Status, transport::Uri};
 
 use crate::{
     error::{Exit, Failure},
@@ -28,6 +29,9 @@ use crate::{
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// For one member when any will do: a dead one must not hold up the answer of the next.
 const ONE_MEMBER: Duration = Duration::from_millis(1_500);
+
+/// For one attempt of a dry run, in which the leader copies its state and may wait for storage servers.
+const DRY_RUN_ATTEMPT: Duration = Duration::from_secs(10);
 
 /// Most bytes of an answer: what the length of a gRPC message can say. Lists come whole, and the limits of a cluster (half a million
 /// volumes, thousands of pools with thousands of groups each) bound them; the usual 4 MiB end at 55,000 volumes.
@@ -67,6 +71,7 @@ pub(crate) struct Session {
     timeout: Duration,
     trace: Trace,
     login: Arc<Mutex<Login>>,
+    is_dry_run: bool,
 }
 
 /// The result of the last lookup of the user's login.
@@ -79,7 +84,7 @@ struct Login {
 
 impl Session {
     pub(crate) fn new(members: Vec<Endpoint>, timeout: Duration, trace: Trace) -> Self {
-        Self { mdm: MdmClient::new(caller(), members), timeout, trace, login: Arc::default() }
+        Self { mdm: MdmClient::new(caller(), members), timeout, trace, login: Arc::default(), is_dry_run: false }
     }
 
     /// With all members that are known.
@@ -104,6 +109,17 @@ impl Session {
     #[must_use]
     pub(crate) fn within(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// A session whose requests the leader checks and does not execute. Their replies are empty.
+    #[must_use]
+    pub(crate) fn dry_run(&self) -> Self {
+        Self { is_dry_run: true, ..self.clone() }
+    }
+
+    /// What precedes the path of each method.
+    pub(crate) fn origin(&self) -> Uri {
+        Uri::from_static(if self.is_dry_run { dry_run::PREFIX } else { "/" })
     }
 
     /// Says who calls, if this user has a key or is logged in to this cluster.
@@ -152,7 +168,11 @@ impl Session {
         Fut: Future<Output = Result<Response<T>, Status>> + Send,
     {
         self.log_in().await?;
-        self.mdm.write(self.patience(), call).await.map_err(|error| self.failure(what, "; nothing was changed", error))
+        let outcome = match self.is_dry_run {
+            true => self.mdm.read(self.patience(), |connection| call(connection, RequestId::default())).await,
+            false => self.mdm.write(self.patience(), call).await,
+        };
+        outcome.map_err(|error| self.failure(what, "; nothing was changed", error))
     }
 
     async fn read_any<T, F, Fut>(&self, what: &str, call: F) -> Result<T, Failure>
@@ -187,7 +207,8 @@ impl Session {
     }
 
     pub(crate) const fn patience(&self) -> Patience {
-        Patience::within(self.timeout)
+        let usual = Patience::within(self.timeout);
+        if self.is_dry_run { Patience { attempt: DRY_RUN_ATTEMPT, ..usual } } else { usual }
     }
 
     /// `assurance` is what can be said of the cluster if nobody executed the request.
@@ -197,6 +218,13 @@ impl Session {
         }
         let waited = format_duration(self.timeout);
         match error {
+            MdmError::Refused(status) if self.is_dry_run && status.code() == Code::Unimplemented => {
+                let why = match status.message() {
+                    "" => "the MDM leader runs an older release, which has no dry runs",
+                    why => why,
+                };
+                Failure::new(Exit::Failed, format!("{what}: {why}")).cause(*status)
+            }
             MdmError::Refused(status) => {
                 if status::reason(&status) == Some(Reason::WrongCluster) {
                     // Addresses have changed hands; the next command knows what its context says.
@@ -229,10 +257,8 @@ macro_rules! ask {
         $session
             .read($what, $freshness, |connection| {
                 let request = $session.trace().carry(request.clone());
-                async move {
-                    let client = $client::new(connection).max_decoding_message_size($crate::client::MOST_ANSWER_BYTES);
-                    { client }.$method(request).await
-                }
+                let client = $client::with_origin(connection, $session.origin());
+                async move { client.max_decoding_message_size($crate::client::MOST_ANSWER_BYTES).$method(request).await }
             })
             .await
     }};
@@ -248,7 +274,8 @@ macro_rules! change {
                 let mut request = request.clone();
                 request.request = Some(id);
                 let request = $session.trace().carry(request);
-                async move { $client::new(connection).$method(request).await }
+                let mut client = $client::with_origin(connection, $session.origin());
+                async move { client.$method(request).await }
             })
             .await
     }};

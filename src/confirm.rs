@@ -1,11 +1,17 @@
 //! "Are you sure?" for what cannot be undone: the name must be typed. Scripts say `--yes`; without a terminal and
-//! without `--yes` nothing is destroyed, because nobody is there to be asked.
+//! without `--yes` nothing is destroyed, because nobody is there to be asked. `--dry-run` ends as the command would
+//! with `--yes`.
 
 use std::io::{self, BufRead, IsTerminal as _, Write as _};
 
 use pflex_common::escape;
 
-use crate::error::{Exit, Failure};
+use pflex_proto::pb::{ListRequest, admin_client::AdminClient};
+
+use crate::{
+    client::{Freshness, Session, ask},
+    error::{Exit, Failure},
+};
 
 /// Flags of each command that destroys something.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
@@ -13,17 +19,47 @@ pub(crate) struct ConfirmArgs {
     /// Do not ask.
     #[arg(long)]
     pub(crate) yes: bool,
-    /// Say what would happen and do nothing.
+    /// Run all checks, say what would happen, and do nothing.
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
 
-/// Returns whether to go on. `what` says what is lost ("volume demo and its data"), `name` is to be typed.
-pub(crate) fn confirm(args: ConfirmArgs, what: &str, name: &str) -> Result<bool, Failure> {
-    confirm_to(args, &format!("remove {what}"), name)
+/// Asks, and then makes a change of the cluster; none after a dry run that has passed. `deed` says what cannot be undone
+/// ("remove volume demo and its data"), and `name` is to be typed.
+pub(crate) async fn confirmed<T>(
+    session: &Session,
+    args: ConfirmArgs,
+    deed: &str,
+    name: &str,
+    change: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
+) -> Result<Option<T>, Failure> {
+    if args.dry_run {
+        dry_run(session, change).await?;
+        return confirm_to(args, deed, name).map(|_| None);
+    }
+    confirm_to(args, deed, name)?;
+    change(session).await.map(Some)
 }
 
-/// The same for any other deed that cannot be undone ("give up what only sds3 has").
+/// Has the leader check the request that `change` sends, without executing it.
+///
+/// During an upgrade a check may be unavailable. That is a warning and no failure, since such dry runs have always passed.
+pub(crate) async fn dry_run<T>(
+    session: &Session,
+    change: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
+) -> Result<(), Failure> {
+    // An older follower would not redirect a dry run to the leader.
+    ask!(session, "find the leader", Freshness::Linearizable, AdminClient.list_domains(ListRequest::default()))?;
+    match change(&session.dry_run()).await {
+        Err(failure) if failure.is_of_an_unknown_method() => {
+            eprintln!("warning: not all checks were run: {failure}");
+            Ok(())
+        }
+        checked => checked.map(drop),
+    }
+}
+
+/// Returns whether to go on with a change on this host. The caller has run its checks; see [`confirmed`] for the arguments.
 pub(crate) fn confirm_to(args: ConfirmArgs, deed: &str, name: &str) -> Result<bool, Failure> {
     if args.dry_run {
         eprintln!("would {deed}; nothing was done");
@@ -73,7 +109,7 @@ mod tests {
 
     #[test]
     fn scripts_are_not_asked_and_a_dry_run_goes_nowhere() {
-        assert!(confirm(ConfirmArgs { yes: true, dry_run: false }, "volume demo", "demo").unwrap());
-        assert!(!confirm(ConfirmArgs { yes: true, dry_run: true }, "volume demo", "demo").unwrap());
+        assert!(confirm_to(ConfirmArgs { yes: true, dry_run: false }, "remove volume demo", "demo").unwrap());
+        assert!(!confirm_to(ConfirmArgs { yes: true, dry_run: true }, "remove volume demo", "demo").unwrap());
     }
 }

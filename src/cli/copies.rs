@@ -7,7 +7,7 @@ use pflex_proto::pb::{SetCopiesRequest, admin_client::AdminClient};
 use super::{Tool, doubling::look};
 use crate::{
     client::{Session, change},
-    confirm::{ConfirmArgs, confirm_to},
+    confirm::{ConfirmArgs, confirmed},
     error::{Exit, Failure},
 };
 
@@ -32,10 +32,12 @@ pub(super) async fn run(tool: &Tool, session: &Session, name: &str, args: Args) 
     let what = format!("set the copies of pool {name}");
     let before = look(session, &what, name).await?.pool.unwrap_or_default().copies;
     let confirm = ConfirmArgs { yes: confirm.yes || copies >= before, ..confirm };
-    if !confirm_to(confirm, &format!("change the copies of pool {name} from {before} to {copies}"), name)? {
+    let deed = format!("change the copies of pool {name} from {before} to {copies}");
+    let request = SetCopiesRequest { request: None, pool: name.to_owned(), copies };
+    let set = async |session: &Session| change!(session, &what, AdminClient.set_copies(request));
+    if confirmed(session, confirm, &deed, name, set).await?.is_none() {
         return Ok(());
     }
-    change!(session, &what, AdminClient.set_copies(SetCopiesRequest { request: None, pool: name.to_owned(), copies }))?;
     if copies > before {
         eprintln!("the new copies are being filled; `pflex rebuild list` shows how far that is");
     }

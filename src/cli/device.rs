@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{self, ConfirmArgs},
+    confirm::{ConfirmArgs, confirmed},
     error::{Exit, Failure},
     output::{Document, Record, Value},
 };
@@ -124,9 +124,9 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Reset { id, as_it_is, confirm } => reset(&session, id, as_it_is, confirm).await,
         Verb::Remove { id, confirm } => {
             find(&session, id).await?;
-            if confirm::confirm(confirm, &format!("device {id}"), &id.to_string())? {
-                let request = RemoveDeviceRequest { request: None, device_id: id };
-                change!(session, &format!("remove device {id}"), TopologyClient.remove_device(request))?;
+            let (what, request) = (format!("remove device {id}"), RemoveDeviceRequest { request: None, device_id: id });
+            let remove = async |session: &Session| change!(session, &what, TopologyClient.remove_device(request));
+            if confirmed(&session, confirm, &what, &id.to_string(), remove).await?.is_some() {
                 eprintln!("device {id} is removed");
             }
             Ok(())
@@ -154,9 +154,9 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
         ),
         false => format!("give up what device {id} of sds {} holds for good ({lost})", costs.sds),
     };
-    if confirm::confirm_to(confirm, &deed, &id.to_string())? {
-        let request = ResetDeviceRequest { request: None, device_id: id, dry_run: false, as_it_is };
-        change!(session, &what, RecoveryClient.reset_device(request))?;
+    let request = ResetDeviceRequest { request: None, device_id: id, dry_run: false, as_it_is };
+    let reset = async |session: &Session| change!(session, &what, RecoveryClient.reset_device(request));
+    if confirmed(session, confirm, &deed, &id.to_string(), reset).await?.is_some() {
         let becomes = if as_it_is { "serves as it is" } else { "begins anew as an empty one" };
         eprintln!("device {id} {becomes} as soon as sds {} asks, within seconds if it runs", costs.sds);
     }

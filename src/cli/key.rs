@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirm},
+    confirm::{ConfirmArgs, confirmed},
     error::Failure,
     output::{Document, Record, Value},
     units::{format_duration, parse_duration},
@@ -89,9 +89,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Delete { name, confirm: args } => {
             let found = rows(&session, fresh).await?.into_iter().filter(|key| key.name == name);
             only(found.collect(), "key", &name)?;
-            if confirm(args, &format!("key {name}"), &name)? {
-                let request = DeleteKeyRequest { request: None, name: name.clone() };
-                change!(session, &format!("delete key {name}"), UsersClient.delete_key(request))?;
+            let (what, request) =
+                (format!("delete key {name}"), DeleteKeyRequest { request: None, name: name.clone() });
+            let delete = async |session: &Session| change!(session, &what, UsersClient.delete_key(request));
+            if confirmed(&session, args, &format!("remove key {name}"), &name, delete).await?.is_some() {
                 eprintln!("key {name} is deleted");
             }
             Ok(())

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     client::{Freshness, Session, change},
-    confirm::{ConfirmArgs, confirm},
+    confirm::{ConfirmArgs, confirmed},
     error::Failure,
     output::{Document, Record},
 };
@@ -82,8 +82,9 @@ pub(super) async fn remove<K: Kind>(session: &Session, name: &str, args: Confirm
     let what = format!("{verb} {object}");
     let found = K::records(session, &what, one(Freshness::Linearizable, name)).await?;
     only(found, K::COMMAND, name)?;
-    if confirm(args, &format!("{object}{}", K::LOSS), name)? {
-        K::remove(session, &what, DeleteRequest { request: None, name: name.to_owned() }).await?;
+    let request = DeleteRequest { request: None, name: name.to_owned() };
+    let remove = async |session: &Session| K::remove(session, &what, request).await;
+    if confirmed(session, args, &format!("remove {object}{}", K::LOSS), name, remove).await?.is_some() {
         eprintln!("{object} is {done}");
     }
     Ok(())

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirm_to},
+    confirm::{ConfirmArgs, confirmed},
     error::{Exit, Failure},
     output::{Document, Record, Value},
     units::format_duration,
@@ -137,12 +137,10 @@ async fn force_promote(
         lost.join(", "),
         pool.name
     );
-    if !confirm_to(confirm, &deed, &id)? {
-        return Ok(());
-    }
     let (pool, index) = (pool.name.clone(), index(pg));
-    let freeze = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
-    let frozen = change!(session, &what, RecoveryClient.freeze_pg(freeze))?;
+    let request = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
+    let freeze = async |session: &Session| change!(session, &what, RecoveryClient.freeze_pg(request));
+    let Some(frozen) = confirmed(session, confirm, &deed, &id, freeze).await? else { return Ok(()) };
     eprintln!("pg {id} is frozen; {} volumes of pool {pool} get no new tokens until it is over", frozen.volumes.len());
     let (started, wait) = (Instant::now(), tool.options.timeout.unwrap_or(LONG));
     loop {

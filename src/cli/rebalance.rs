@@ -10,6 +10,7 @@ use pflex_proto::pb::{
 use super::{Tool, names::Names};
 use crate::{
     client::{Freshness, Session, ask, change},
+    confirm,
     error::{Exit, Failure},
     output::{self, Document, Format, Record, Value},
     units::{format_duration, format_size},
@@ -35,11 +36,14 @@ pub(super) struct Args {
 
 pub(super) async fn run(tool: &Tool, session: &Session, pool: &str, args: &Args) -> Result<(), Failure> {
     let what = format!("rebalance pool {pool}");
-    if args.dry_run {
-        return dry_run(tool, session, &what, pool).await;
-    }
     let request = RebalanceRequest { request: None, pool: pool.to_owned(), cancel: args.cancel };
-    let moves = change!(session, &what, TopologyClient.rebalance(request))?.moves;
+    let start = async |session: &Session| change!(session, &what, TopologyClient.rebalance(request));
+    if args.dry_run {
+        // The plan first: a monitor may see it, though not start it.
+        dry_run(tool, session, &what, pool).await?;
+        return confirm::dry_run(session, start).await;
+    }
+    let moves = start(session).await?.moves;
     match moves {
         _ if args.cancel => eprintln!("pool {pool} is not rebalanced any more"),
         0 => eprintln!("pool {pool}: every device holds its share; nothing is to move"),

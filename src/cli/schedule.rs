@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirm_to},
+    confirm::{ConfirmArgs, confirmed},
     error::{Exit, Failure},
     output::{Record, Value},
     units::parse_duration,
@@ -217,10 +217,8 @@ async fn set(
             what.clone()
         }
     };
-    if !confirm_to(args, &action, &now.name)? {
-        return Ok(false);
-    }
-    change!(session, &what, SnapshotsClient.set_schedule(request)).map(|_| true)
+    let set = async |session: &Session| change!(session, &what, SnapshotsClient.set_schedule(request));
+    Ok(confirmed(session, args, &action, &now.name, set).await?.is_some())
 }
 
 /// None from a leader of release 0.3.0. That one would silently drop a calendar, so a request with one is refused here.

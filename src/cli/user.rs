@@ -12,7 +12,7 @@ use pflex_proto::{
 use super::{Target, Tool, names::only, view::ViewArgs};
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirm},
+    confirm::{ConfirmArgs, confirmed},
     error::{Exit, Failure},
     output::{Document, Record, Value},
     password::PasswordArgs,
@@ -147,9 +147,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Delete { name, confirm: args } => {
             page(&session, fresh, &name).await?;
-            if confirm(args, &format!("user {name}, with logins and keys"), &name)? {
-                let request = DeleteUserRequest { request: None, name: name.clone() };
-                change!(session, &format!("delete user {name}"), UsersClient.delete_user(request))?;
+            let (what, deed) = (format!("delete user {name}"), format!("remove user {name}, with logins and keys"));
+            let request = DeleteUserRequest { request: None, name: name.clone() };
+            let delete = async |session: &Session| change!(session, &what, UsersClient.delete_user(request));
+            if confirmed(&session, args, &deed, &name, delete).await?.is_some() {
                 eprintln!("user {name} is deleted");
             }
             Ok(())

@@ -4,6 +4,7 @@
 
 mod backups;
 mod cases;
+mod dry_runs;
 mod input;
 #[path = "../kit/mod.rs"]
 mod kit;

@@ -9,8 +9,8 @@ use pflex_proto::pb::{
 use super::Tool;
 use crate::{
     cli::view::ViewArgs,
-    client::{ask, change},
-    confirm::{ConfirmArgs, confirm_to},
+    client::{Session, ask, change},
+    confirm::{ConfirmArgs, confirmed},
     error::Failure,
     output::{Document, Record, Value},
 };
@@ -66,9 +66,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Drop { generation, force, confirm: args } => {
             let name = format!("authority {generation}");
-            if confirm_to(args, &format!("trust {name} no longer"), &generation.to_string())? {
-                let request = DropAuthorityRequest { request: None, generation, force };
-                change!(session, &format!("drop {name}"), JoiningClient.drop_authority(request))?;
+            let (what, deed) = (format!("drop {name}"), format!("trust {name} no longer"));
+            let request = DropAuthorityRequest { request: None, generation, force };
+            let remove = async |session: &Session| change!(session, &what, JoiningClient.drop_authority(request));
+            if confirmed(&session, args, &deed, &generation.to_string(), remove).await?.is_some() {
                 eprintln!("{name} is trusted no more");
             }
             Ok(())

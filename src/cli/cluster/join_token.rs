@@ -15,7 +15,7 @@ use super::Tool;
 use crate::{
     cli::{complete::Of, view::ViewArgs},
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirm},
+    confirm::{ConfirmArgs, confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
     output::{Document, Record, Value},
@@ -135,9 +135,9 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             .await
         }
         Verb::Delete { id, confirm: args } => {
-            if confirm(args, &format!("join token {id}"), &id.to_string())? {
-                let request = DeleteJoinTokenRequest { request: None, id };
-                change!(session, &format!("delete join token {id}"), JoiningClient.delete_token(request))?;
+            let (what, request) = (format!("delete join token {id}"), DeleteJoinTokenRequest { request: None, id });
+            let delete = async |session: &Session| change!(session, &what, JoiningClient.delete_token(request));
+            if confirmed(&session, args, &format!("remove join token {id}"), &id.to_string(), delete).await?.is_some() {
                 eprintln!("join token {id} is deleted");
             }
             Ok(())

@@ -14,7 +14,7 @@ use pflex_proto::pb::{
 use super::{LONG, Tool, fetch};
 use crate::{
     client::{Freshness, Session, ask},
-    confirm::{ConfirmArgs, confirm_to},
+    confirm::{self, ConfirmArgs, confirm_to},
     error::{Exit, Failure},
     output::{Document, Record, Value},
     units::format_duration,
@@ -63,6 +63,10 @@ impl Change {
         }
     }
 
+    async fn check(&self, session: &Session) -> Result<(), Failure> {
+        confirm::dry_run(session, async |session| self.step(session).await).await
+    }
+
     async fn step(&self, session: &Session) -> Result<ChangeMembersReply, Failure> {
         let what = self.what();
         match self {
@@ -86,6 +90,9 @@ pub(super) async fn remove(tool: &Tool, remove: RemoveNodeRequest, args: Confirm
     }
     let (name, left) = (format!("mdm{}", remove.id), status.members.len() - 1);
     let deed = format!("remove {name} for good and leave {left} members");
+    if args.dry_run {
+        change.check(&tool.session()?).await?;
+    }
     if !confirm_to(args, &deed, &name)? {
         return Ok(());
     }
@@ -96,6 +103,7 @@ pub(super) async fn remove(tool: &Tool, remove: RemoveNodeRequest, args: Confirm
 pub(super) async fn run(tool: &Tool, change: Change, dry_run: bool) -> Result<(), Failure> {
     let session = tool.session()?;
     if dry_run {
+        change.check(&session).await?;
         eprintln!("would {}; nothing was done", change.what());
         return Ok(());
     }

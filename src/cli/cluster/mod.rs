@@ -179,7 +179,6 @@ pub(super) enum Verb {
         /// The configuration of the MDM that is to begin; its `data_dir` must hold no store.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// With --dry-run only the backup is checked, to its end.
         #[command(flatten)]
         confirm: ConfirmArgs,
     },

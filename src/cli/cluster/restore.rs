@@ -19,8 +19,8 @@ use super::{
 };
 use crate::{
     cli::volume::warn_without_data,
-    client::{Freshness, change},
-    confirm::{ConfirmArgs, confirm_to},
+    client::{Freshness, Session, change},
+    confirm::{ConfirmArgs, confirm_to, confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
     output::{Document, Record},
@@ -33,6 +33,7 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
     let checked = check(backup)?;
     refuse_with_leader(&file, &what).await?;
     if args.dry_run {
+        daemon::check_restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
         eprintln!("the backup is whole; a restore was not made");
         return tool.print(&Document::One(record(backup, &checked)));
     }
@@ -111,18 +112,15 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
 /// Lets placement groups be served again. What only the SDSs in `without` know or hold is given up.
 pub(super) async fn end_recovery(tool: &Tool, without: Vec<String>, args: ConfirmArgs) -> Result<(), Failure> {
     let session = tool.session()?;
-    if !without.is_empty() || args.dry_run {
-        let names = without.join(", ");
-        let deed = match without.as_slice() {
-            [] => "end the recovery".to_owned(),
-            _ => format!("end the recovery and give up what only {names} knew or holds"),
-        };
-        if !confirm_to(args, &deed, &names)? {
-            return Ok(());
-        }
-    }
+    let (what, names) = ("end the recovery", without.join(", "));
+    let deed = match without.as_slice() {
+        [] => what.to_owned(),
+        _ => format!("{what} and give up what only {names} knew or holds"),
+    };
+    let args = ConfirmArgs { yes: args.yes || without.is_empty(), ..args };
     let request = EndRecoveryRequest { request: None, without };
-    let reply = change!(session, "end the recovery", ClusterClient.end_recovery(request))?;
+    let end = async |session: &Session| change!(session, what, ClusterClient.end_recovery(request));
+    let Some(reply) = confirmed(&session, args, &deed, &names, end).await? else { return Ok(()) };
     eprintln!("the recovery is over; placement groups may be served");
     // The recovery has ended even if the status cannot be read.
     let reasons =

@@ -59,6 +59,8 @@ impl FromServers {
             (None, Some(_)) => return Err(without_ca("the MDM's CA certificate is lost")),
         };
         refuse_with_leader(&file, WHAT).await?;
+        daemon::check_restore_from_servers(&file.resolved, certificates.as_deref())
+            .map_err(|error| failure(WHAT, error))?;
         let cluster = file.resolved.cluster().to_string();
         eprintln!("{NOT_ON_SERVERS}");
         if !confirm_to(args, &format!("rebuild cluster {cluster} from its servers, without a backup"), &cluster)? {

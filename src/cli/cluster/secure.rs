@@ -12,6 +12,7 @@ use pflex_proto::pb::{
 use super::{Tool, encryption::Switch, found};
 use crate::{
     client::{Freshness, Session, ask, change},
+    confirm,
     error::{Exit, Failure},
     logins::{self, Login},
     output::{Document, Record},
@@ -70,6 +71,10 @@ async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), 
     let reply = change!(session, what, UsersClient.set_access(request))?;
     for component in &reply.shut_out {
         eprintln!("{component} would be shut out");
+    }
+    if dry_run {
+        let request = SetAccessRequest { dry_run: false, ..request };
+        confirm::dry_run(session, async |session| change!(session, what, UsersClient.set_access(request))).await?;
     }
     let now = match (undo, reply.was_open == undo) {
         (true, true) => "the cluster is open already",

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirm, confirm_to},
+    confirm::{ConfirmArgs, confirmed},
     error::{Exit, Failure},
     output::{Document, Record, Value},
     units::parse_duration,
@@ -231,9 +231,10 @@ async fn delete(
             .remedy("`pflex snapshot list` shows the groups"));
     };
     let object = format!("snapshot{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "));
-    if confirm(args, &object, first)? {
-        let request = DeleteSnapshotsRequest { request: None, snapshots: names, group_id: 0 };
-        change!(session, &format!("delete {object}"), SnapshotsClient.delete(request))?;
+    let request = DeleteSnapshotsRequest { request: None, snapshots: names.clone(), group_id: 0 };
+    let delete =
+        async |session: &Session| change!(session, &format!("delete {object}"), SnapshotsClient.delete(request));
+    if confirmed(session, args, &format!("remove {object}"), first, delete).await?.is_some() {
         eprintln!("deleted {object}");
     }
     Ok(())
@@ -245,15 +246,15 @@ async fn restore(args: RestoreArgs, tool: &Tool, session: &Session) -> Result<()
     if to.is_none() && undelete::volume_is_gone(session, &found).await? {
         return undelete::run(tool, session, found, confirm).await;
     }
-    let volume = to.clone().unwrap_or_else(|| volume_of(&found));
-    if !confirm_to(confirm, &format!("replace the content of volume {volume} by that of {snapshot}"), &volume)? {
-        return Ok(());
-    }
+    let target = to.clone().unwrap_or_else(|| volume_of(&found));
+    let deed = format!("replace the content of volume {target} by that of {snapshot}");
     let what = format!("restore snapshot {snapshot}");
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
-    let session = patient(tool, session);
-    let reply = change!(session, &what, SnapshotsClient.restore(request))?;
+    let restore = async |session: &Session| change!(session, &what, SnapshotsClient.restore(request));
+    let Some(reply) = confirmed(&patient(tool, session), confirm, &deed, &target, restore).await? else {
+        return Ok(());
+    };
     print_restored(tool, &reply.volume.unwrap_or_default(), found, reply.safety_snapshot)
 }
 

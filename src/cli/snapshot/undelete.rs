@@ -5,7 +5,7 @@ use pflex_proto::pb::{UndeleteVolumeRequest, Volume, admin_client::AdminClient, 
 use super::{FRESH, Tool, one, print_restored, volume_of};
 use crate::{
     client::{Session, ask, change},
-    confirm::{ConfirmArgs, confirm_to},
+    confirm::{ConfirmArgs, confirmed},
     error::{Exit, Failure},
 };
 
@@ -20,11 +20,9 @@ pub(super) async fn volume_is_gone(session: &Session, snapshot: &Volume) -> Resu
 pub(super) async fn run(tool: &Tool, session: &Session, snapshot: Volume, args: ConfirmArgs) -> Result<(), Failure> {
     let name = volume_of(&snapshot);
     let what = format!("bring back the deleted volume {name} from {}", snapshot.name);
-    if !confirm_to(args, &what, &name)? {
-        return Ok(());
-    }
     let request = UndeleteVolumeRequest { request: None, snapshot: snapshot.name.clone() };
-    let volume = change!(session, &what, SnapshotsClient.undelete(request))?;
+    let undelete = async |session: &Session| change!(session, &what, SnapshotsClient.undelete(request));
+    let Some(volume) = confirmed(session, args, &what, &name, undelete).await? else { return Ok(()) };
     eprintln!("volume {name} is back, with a new id and without its mappings, labels and schedule");
     print_restored(tool, &volume, snapshot, None)
 }

@@ -1,12 +1,14 @@
 //! `pflex volume access-limit` and `pflex volume map --exclusive`: guards against a mapping that should not be made.
 
+use pflex_common::guards;
 use pflex_proto::pb::{
-    EntityKind, ListPropertiesRequest, MapVolumeIfRequest, MapVolumeRequest, MappingReply, SetAccessLimitRequest,
-    admin_client::AdminClient, properties_client::PropertiesClient,
+    Access, EntityKind, ListPropertiesRequest, MapVolumeIfRequest, MapVolumeRequest, MappingReply,
+    SetAccessLimitRequest, admin_client::AdminClient, properties_client::PropertiesClient,
 };
 
 use super::{Rights, Tool, find};
 use crate::{
+    cli::names::{one, only},
     client::{Freshness, Session, ask, change},
     error::Failure,
     output::{Document, Record},
@@ -27,24 +29,34 @@ pub(super) async fn limit(tool: &Tool, session: &Session, name: String, limit: O
     tool.print(&Document::One(record.column("access_limit", "ACCESS LIMIT", limit)))
 }
 
-/// Maps a volume. Without `exclusive` it uses the call that every release knows.
+/// Maps a volume. An existing mapping keeps the access and the limits that are not given.
 pub(super) async fn map(
     session: &Session,
     what: &str,
-    request: MapVolumeRequest,
-    exclusive: bool,
+    request: MapVolumeIfRequest,
+    rights: Option<Rights>,
 ) -> Result<MappingReply, Failure> {
-    if !exclusive {
-        return change!(session, what, AdminClient.map_volume(request));
+    let fresh = Freshness::Linearizable;
+    let volume = find(session, fresh, "map", &request.volume).await?;
+    let clients = ask!(session, what, fresh, AdminClient.list_sdcs(one(fresh, &request.sdc)))?.sdcs;
+    let sdc_id = only(clients, "sdc", &request.sdc)?.sdc.unwrap_or_default().id;
+    let access = match rights {
+        Some(Rights::Rw) => Access::ReadWrite,
+        Some(Rights::Ro) => Access::ReadOnly,
+        None => guards::default_access(&volume, sdc_id),
+    };
+    let request = MapVolumeIfRequest { access: access.into(), ..request };
+    if request.exclusive || volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc_id) {
+        return change!(session, what, PropertiesClient.map_volume_if(request));
     }
-    let request = MapVolumeIfRequest {
+    // A new mapping has nothing to keep, and every release knows this call.
+    let request = MapVolumeRequest {
+        request: None,
         volume: request.volume,
         sdc: request.sdc,
         access: request.access,
-        iops_limit: Some(request.iops_limit),
-        bandwidth_limit: Some(request.bandwidth_limit),
-        exclusive,
-        ..Default::default()
+        iops_limit: request.iops_limit.unwrap_or(0),
+        bandwidth_limit: request.bandwidth_limit.unwrap_or(0),
     };
-    change!(session, what, PropertiesClient.map_volume_if(request))
+    change!(session, what, AdminClient.map_volume(request))
 }

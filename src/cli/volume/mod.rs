@@ -17,8 +17,8 @@ use std::{
 use clap::{Subcommand, ValueEnum};
 use pflex_common::{input::NewSize, volume_key::ClientKey};
 use pflex_proto::pb::{
-    Access, CloneVolumeRequest, CreateVolumeRequest, DeleteRequest, LimitMappingRequest, MapVolumeRequest,
-    RenameRequest, ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume, admin_client::AdminClient,
+    CloneVolumeRequest, CreateVolumeRequest, DeleteRequest, LimitMappingRequest, MapVolumeIfRequest, RenameRequest,
+    ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume, admin_client::AdminClient,
     snapshots_client::SnapshotsClient,
 };
 
@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     client::{Freshness, Session, ask, change},
-    confirm::{ConfirmArgs, confirm},
+    confirm::{ConfirmArgs, confirmed},
     error::{Exit, Failure},
     output::Document,
     units::{format_size, parse_new_size, parse_rate, parse_volume_size},
@@ -140,22 +140,22 @@ pub(super) enum Verb {
     /// Give a clone its own copy of the data that it shares with other volumes, while it is in use.
     #[command(after_help = "Example:\n  pflex volume flatten db-test --wait")]
     Flatten(relocate::FlattenArgs),
-    /// Show it to a client, which then serves it as an NBD export of its name.
+    /// Show it to a client, which then serves it as an NBD export of its name. Mapping it again changes only what is named.
     #[command(after_help = "Example:\n  pflex volume map db sdc1 --access ro")]
     Map {
         #[arg(add = Of::Volumes.candidates())]
         volume: String,
         #[arg(add = Of::Clients.candidates())]
         sdc: String,
-        /// What the client may do [default: rw, and ro for a read-only snapshot].
+        /// What the client may do [default for a new mapping: rw, and ro for a read-only snapshot].
         #[arg(long, value_enum)]
         access: Option<Rights>,
         /// IOs per second at most; 0 for no limit.
-        #[arg(long, default_value_t = 0)]
-        iops: u64,
+        #[arg(long)]
+        iops: Option<u64>,
         /// Bytes per second at most, like 100MB/s; 0 for no limit.
-        #[arg(long, default_value = "0", value_parser = parse_rate)]
-        bandwidth: u64,
+        #[arg(long, value_parser = parse_rate)]
+        bandwidth: Option<u64>,
         /// Refuse if it is mapped to another client.
         #[arg(long)]
         exclusive: bool,
@@ -290,24 +290,15 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Map { volume, sdc, access, iops, bandwidth, exclusive, wait } => {
             let started = Instant::now();
             let what = format!("map volume {volume} to {sdc}");
-            let access = match access {
-                None if volume.contains('@')
-                    && snapshot::find(&session, Freshness::Linearizable, &volume).await?.frozen =>
-                {
-                    Access::ReadOnly
-                }
-                Some(Rights::Rw) | None => Access::ReadWrite,
-                Some(Rights::Ro) => Access::ReadOnly,
-            };
-            let request = MapVolumeRequest {
-                request: None,
+            let request = MapVolumeIfRequest {
                 volume,
                 sdc: sdc.clone(),
-                access: access.into(),
                 iops_limit: iops,
                 bandwidth_limit: bandwidth,
+                exclusive,
+                ..Default::default()
             };
-            let reply = access::map(&session, &what, request, exclusive).await?;
+            let reply = access::map(&session, &what, request, access).await?;
             unmap::revoked(&session, &what, ("mapped read-only", "writes"), started, &reply, wait).await?;
             let volume = reply.volume.unwrap_or_default();
             if wait {
@@ -327,11 +318,11 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Unmap { volume, sdc, wait, yes } => unmap::run(tool, &session, volume, sdc, (wait, yes)).await,
         Verb::Delete { name, confirm: args } => {
             let volume = find(&session, Freshness::Linearizable, "delete", &name).await?;
-            let loss = format!("volume {name} ({}) and its data", format_size(volume.size_bytes));
-            if confirm(args, &loss, &name)? {
-                let what = format!("delete volume {name}");
-                let request = DeleteRequest { request: None, name: name.clone() };
-                change!(session, &what, AdminClient.delete_volume(request))?;
+            let deed = format!("remove volume {name} ({}) and its data", format_size(volume.size_bytes));
+            let (what, request) =
+                (format!("delete volume {name}"), DeleteRequest { request: None, name: name.clone() });
+            let delete = async |session: &Session| change!(session, &what, AdminClient.delete_volume(request));
+            if confirmed(&session, args, &deed, &name, delete).await?.is_some() {
                 eprintln!("volume {name} is deleted");
                 if snapshot::list(&session, Freshness::Linearizable, &name, None)
                     .await
@@ -362,22 +353,22 @@ async fn resize(
     let before = find(session, Freshness::Linearizable, "resize", &name).await?.size_bytes;
     let size = size.resolve(before);
     let (old, new) = (format_size(before), format_size(size));
-    if size < before && !confirm(args, &format!("everything behind {new} of volume {name} ({old})"), &name)? {
-        return Ok(());
-    }
-    if args.dry_run {
-        eprintln!("would resize volume {name} from {old} to {new}; nothing was done");
-        return Ok(());
-    }
     let what = format!("resize volume {name}");
     let volume = if size < before {
-        let request = ShrinkVolumeRequest { request: None, volume: name, size_bytes: size, discard_data };
-        let session = snapshot::patient(tool, session);
-        change!(session, &what, SnapshotsClient.shrink(request))?
+        let deed = format!("remove everything behind {new} of volume {name} ({old})");
+        let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size, discard_data };
+        let shrink = async |session: &Session| change!(session, &what, SnapshotsClient.shrink(request));
+        confirmed(&snapshot::patient(tool, session), args, &deed, &name, shrink).await?
     } else {
-        let request = ResizeVolumeRequest { request: None, name, size_bytes: size };
-        change!(session, &what, AdminClient.resize_volume(request))?
+        let deed = format!("resize volume {name} from {old} to {new}");
+        let request = ResizeVolumeRequest { request: None, name: name.clone(), size_bytes: size };
+        let grow = async |session: &Session| change!(session, &what, AdminClient.resize_volume(request));
+        confirmed(session, ConfirmArgs { yes: true, ..args }, &deed, &name, grow).await?
     };
+    let Some(volume) = volume else { return Ok(()) };
+    if size > before {
+        promise::check(session, &volume).await;
+    }
     print(tool, session, &volume).await
 }
 

@@ -1,5 +1,6 @@
 //! A volume as it is printed.
 
+use pflex_common::guards;
 use pflex_proto::pb::{Access, Mapping, TokenMode, Volume};
 
 use crate::{
@@ -9,21 +10,11 @@ use crate::{
     output::{Record, Value},
 };
 
-/// Named in one sentence.
-const NAMED: usize = 20;
-
 /// What the owners of these volumes must hear, for people. The list itself says it in `without_data`.
 pub(crate) fn warn_without_data<'a>(names: impl Iterator<Item = &'a str>) {
-    let names: Vec<&str> = names.collect();
-    if names.is_empty() {
-        return;
+    if let Some(warning) = guards::without_data(&names.collect::<Vec<_>>()) {
+        eprintln!("{warning}");
     }
-    let more = if names.len() > NAMED { format!(" and {} more", names.len() - NAMED) } else { String::new() };
-    eprintln!(
-        "no server had any data of these volumes when the cluster was restored: {}{more}\n\
-        They were never written, or deleted after the backup. Mapping a volume again clears this notice.",
-        names[..names.len().min(NAMED)].join(", ")
-    );
 }
 
 /// The names that a volume's ids stand for.

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_common::guards;
 use pflex_proto::pb::{MappingReply, UnmapVolumeRequest, admin_client::AdminClient};
 
 use super::{Tool, print};
@@ -43,11 +44,7 @@ pub(super) async fn run(
 /// warned, because it has always gone on.
 async fn let_go(session: &Session, volume: &str, sdc: &str) -> Result<bool, Failure> {
     let connections = connections(session, volume, sdc).await.unwrap_or(0);
-    if connections == 0 {
-        return Ok(true);
-    }
-    let times = if connections == 1 { "1 connection".to_owned() } else { format!("{connections} connections") };
-    let what = format!("{sdc} has volume {volume} open in {times}, whose requests will fail");
+    let Some(what) = guards::open_connections(volume, sdc, connections) else { return Ok(true) };
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
         return ask_whether(&format!("{what}. Unmap it?"));
     }
