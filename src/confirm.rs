@@ -5,7 +5,6 @@
 use std::io::{self, BufRead, IsTerminal as _, Write as _};
 
 use pflex_common::escape;
-
 use pflex_proto::pb::{ListRequest, admin_client::AdminClient};
 
 use crate::{

@@ -13,7 +13,8 @@ pub(super) async fn perform(verb: Verb, app: &App, given: &Given) -> Result<Stri
     let notifier = &app.notifier;
     match verb {
         Verb::SetWebhook => {
-            let url = given.raw("url").trim();
+            let set = notifier.webhook().await;
+            let url = webhook_url(given, &set);
             let format = Some(given.raw("format").trim()).filter(|format| !format.is_empty());
             let format = format.map(str::parse).transpose().map_err(Refusal::Value)?;
             notifier.set_webhook(url, format).await.map_err(Refusal::Value)?;
@@ -46,9 +47,16 @@ pub(crate) async fn typed(notifier: &Notifier) -> Typed {
         .collect()
 }
 
+/// A request that names only the format keeps the URL that is set.
+fn webhook_url<'a>(given: &'a Given, set: &'a str) -> &'a str {
+    let is_named = |field| given.pairs().any(|(name, _)| name == field);
+    if is_named("format") && !is_named("url") { set } else { given.raw("url").trim() }
+}
+
 /// A change for the server that is set keeps the fields that it leaves out. An empty field is not left out.
 fn completed(given: &Given, set: Option<&Mail>) -> Given {
-    let is_change = ["server", "from", "to", "user", "password"].iter().any(|name| !given.raw(name).is_empty());
+    let is_change =
+        ["server", "from", "to", "user", "password", "ehlo_name"].iter().any(|name| !given.raw(name).is_empty());
     let mut pairs: Vec<(String, String)> = vec![("encryption".to_owned(), Encryption::StartTls.word().to_owned())];
     if let Some(typed) = set.filter(|_| is_change).map(Mail::typed)
         && typed.iter().any(|(name, value)| *name == "server" && ["", value].contains(&given.raw("server").trim()))
@@ -102,9 +110,17 @@ mod tests {
         };
         let set = change(None, all("a@example.org"));
         assert_eq!(change(set.as_ref(), json!({"to": "b@example.org"})), change(None, all("b@example.org")));
+        assert!(change(set.as_ref(), json!({"ehlo_name": "host.example.org"})).is_some());
         let other = json!({"server": "other.example.org:587", "from": "p@example.org", "to": "a@example.org"});
         assert_eq!(change(set.as_ref(), other.clone()), change(None, other));
         assert_eq!(change(set.as_ref(), json!({"encryption": "tls"})), None, "without addresses nothing is mailed");
+    }
+
+    #[test]
+    fn a_change_of_the_format_keeps_the_webhook() {
+        let url = |value| webhook_url(&Given::from_json(value).unwrap(), "https://example.org").to_owned();
+        assert_eq!(url(json!({"format": "slack"})), "https://example.org");
+        assert_eq!([url(json!({"format": "slack", "url": ""})), url(json!({}))], ["", ""]);
     }
 
     #[test]
