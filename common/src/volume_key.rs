@@ -17,6 +17,8 @@ use ring::{
 };
 use zeroize::Zeroizing;
 
+use crate::text_file;
+
 /// Two keys of AES-256, as XTS takes them.
 pub const VOLUME_KEY_BYTES: usize = 64;
 /// Keys in one file. Every health report of a client carries their fingerprints.
@@ -89,7 +91,7 @@ impl KeyRing {
     /// See [`KeyError`].
     pub fn load(path: &Path) -> Result<Self, KeyError> {
         let failed = |source| KeyError::File { path: path.to_owned(), source };
-        let text = Zeroizing::new(fs::read_to_string(path).map_err(failed)?);
+        let text = text_file::read(path).map_err(failed)?;
         let mode = fs::metadata(path).map_err(failed)?.permissions().mode() & 0o777;
         if mode & 0o077 != 0 {
             return Err(KeyError::Mode { path: path.to_owned(), mode });
@@ -251,6 +253,14 @@ mod tests {
         assert!(is_key_refusal(&ring.unwrap(&key('c').new_volume_key().unwrap()).unwrap_err().to_string()));
         assert!(matches!(load(format!("{a}\n{a}{b}\n")), Err(KeyError::Malformed { line: 2, .. })));
         assert!(matches!(load(format!("{a}\n").repeat(MAX_KEYS + 1)), Err(KeyError::TooMany { .. })));
+    }
+
+    #[test]
+    fn a_key_file_is_read_as_editors_save_it() {
+        let (a, b) = ("A".repeat(64), "b".repeat(64));
+        let texts = [format!("{a}\n{b}"), format!("{a} \n\u{feff}{b}\n\n")];
+        let read = texts.iter().flat_map(|text| text_file::encodings(text)).map(|it| load(it).unwrap().fingerprints());
+        assert_eq!(read.collect::<Vec<_>>(), [[key('a').fingerprint(), key('b').fingerprint()]; 18]);
     }
 
     #[test]

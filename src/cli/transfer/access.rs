@@ -15,10 +15,7 @@ use pflex_proto::{
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::{
     TlsConnector,
-    rustls::{
-        self, ClientConfig,
-        pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
-    },
+    rustls::{self, ClientConfig, pki_types::ServerName},
 };
 
 use super::{FRESH, mapping, nbd::Disk};
@@ -150,8 +147,8 @@ fn connector(dir: &Path) -> Result<TlsConnector, Box<dyn std::error::Error>> {
         versions.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(tls::authority(dir)?);
     let certificate = dir.join("client-cert.pem");
     let config = if certificate.exists() {
-        let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?;
-        builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(dir.join("client-key.pem"))?)?
+        builder
+            .with_client_auth_cert(tls::certificates(&certificate)?, tls::private_key(&dir.join("client-key.pem"))?)?
     } else {
         builder.with_no_client_auth()
     };
