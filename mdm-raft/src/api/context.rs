@@ -19,7 +19,8 @@ use tonic::{Status, service::Interceptor};
 
 use super::{
     convert::Heard, cuts::Servers, dry_run, error, gate, guesses::Guesses, map::MapFeed, promotion::Freezes,
-    refusals::Refusals, schedules::Schedules, switch::Switch, witnesses::Witnesses,
+    refusals::Refusals, schedules::Schedules, switch::Switch, temporary_mappings::TemporaryMappings,
+    witnesses::Witnesses,
 };
 use crate::{
     command::{Answer, Body, Command, FIRST_VERSION, Request},
@@ -74,6 +75,7 @@ struct Inner {
     witnesses: Witnesses,
     refusals: Refusals,
     servers: Servers,
+    temporary_mappings: TemporaryMappings,
     schedules: Schedules,
     guesses: Mutex<Guesses>,
     switch: Mutex<Switch>,
@@ -108,6 +110,7 @@ impl Api {
             witnesses,
             refusals: Refusals::default(),
             servers: Servers::default(),
+            temporary_mappings: TemporaryMappings::default(),
             schedules: Schedules::default(),
             guesses: Mutex::default(),
             switch: Mutex::default(),
@@ -171,6 +174,10 @@ impl Api {
 
     pub(super) fn schedules(&self) -> &Schedules {
         &self.0.schedules
+    }
+
+    pub(super) fn temporary_mappings(&self) -> &TemporaryMappings {
+        &self.0.temporary_mappings
     }
 
     /// Who has guessed passwords here.

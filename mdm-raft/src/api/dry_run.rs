@@ -66,6 +66,7 @@ const METHODS: &[&str] = &[
     "Users/DeleteKey",
     "Users/DeleteUser",
     "Users/SetAccess",
+    "VolumeKeys/Rewrap",
 ];
 
 /// The metadata key of [`passed`]. It never leaves this process.

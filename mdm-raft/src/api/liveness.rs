@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
 
-use super::{Api, access::Caller};
+use super::{Api, access::Caller, volume_keys};
 use crate::{
     command::{Body, proto},
     liveness::{Condition, Heard, HeardDevice, HeardScrub, MAX_METRICS, StreamId},
@@ -98,7 +98,12 @@ impl LivenessService for Api {
         let next = Some(Duration::from_millis(report.next_ms)).filter(|next| !next.is_zero());
         self.reports().note(component, metrics, next);
         let condition = match component.kind {
-            Kind::Sdc => Condition { map_revision: report.map_revision, waiting: waiting(report.waiting), disk: None },
+            Kind::Sdc => Condition {
+                map_revision: report.map_revision,
+                waiting: waiting(report.waiting),
+                disk: None,
+                volume_keys: report.volume_keys.map(volume_keys::bounded),
+            },
             Kind::Mdm => Condition { disk: report.disk, ..Condition::default() },
             Kind::Sds | Kind::Mgmt => Condition::default(),
         };

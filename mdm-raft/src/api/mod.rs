@@ -39,12 +39,14 @@ mod sessions;
 mod snapshots;
 mod stalls;
 mod switch;
+mod temporary_mappings;
 #[cfg(test)]
 mod tests;
 mod tokens;
 mod topology;
 mod users;
 mod vitals;
+mod volume_keys;
 mod watched;
 mod witnesses;
 mod work;
@@ -62,8 +64,9 @@ use pflex_proto::{
         placement_server::PlacementServer, process_server::ProcessServer, properties_server::PropertiesServer,
         recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer,
         relocation_server::RelocationServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
-        tokens_server::TokensServer, topology_server::TopologyServer, users_server::UsersServer,
-        vitals_server::VitalsServer, work_server::WorkServer,
+        temporary_mappings_server::TemporaryMappingsServer, tokens_server::TokensServer,
+        topology_server::TopologyServer, users_server::UsersServer, vitals_server::VitalsServer,
+        volume_keys_server::VolumeKeysServer, work_server::WorkServer,
     },
     roles,
 };
@@ -96,6 +99,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(cuts::run(api.clone()));
     tokio::spawn(schedules::run(api.clone()));
     tokio::spawn(stalls::run(api.clone()));
+    tokio::spawn(temporary_mappings::run(api.clone()));
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(pflex_proto::pb::DESCRIPTORS)
@@ -121,6 +125,8 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         RefusedTokensServer: LIST_BYTES,
         AdminServer: SMALL_BYTES,
         PropertiesServer: SMALL_BYTES,
+        TemporaryMappingsServer: SMALL_BYTES,
+        VolumeKeysServer: SMALL_BYTES,
         ListsServer: SMALL_BYTES,
         TopologyServer: SMALL_BYTES,
         VitalsServer: SMALL_BYTES,

@@ -39,6 +39,7 @@ impl Body {
     pub fn since(&self) -> u32 {
         match self {
             Self::ReportCatalog(_) => CATALOG_VERSION,
+            Self::RewrapKeys(_) => 9,
             Self::UndeleteVolume(_) => CALENDAR_VERSION,
             Self::SetPolicy(set) if set.calendar.is_some() || set.remove_calendar => CALENDAR_VERSION,
             Self::MapVolumeIf(_) | Self::SetAccessLimit(_) | Self::SetLabels(_) => PROPERTIES_VERSION,

@@ -11,6 +11,8 @@ pub(crate) struct Condition {
     pub(crate) waiting: Vec<pb::WaitingIo>,
     /// An MDM's file system, if it is short of space.
     pub(crate) disk: Option<pb::DiskShortage>,
+    /// A client's wrapping keys, and the volumes that they do not open.
+    pub(crate) volume_keys: Option<pb::VolumeKeyReport>,
 }
 
 /// One finding.

@@ -151,3 +151,5 @@ pub const LOGIN_CODE_MS: u64 = 10 * 60_000;
 pub const MAX_REFUSED_CALLERS: usize = 64;
 /// Bytes of a volume's wrapped key: 92 today.
 pub const MAX_WRAPPED_KEY_BYTES: usize = 256;
+/// Wrapped keys that one command replaces. Each changes a volume with all its snapshots and clones in one map update.
+pub const MAX_REWRAPPED_KEYS: usize = 64;

@@ -45,7 +45,7 @@ impl Api {
         name: String,
         body: Body,
     ) -> Result<pb::MappingReply, Status> {
-        match self.propose_once(request, body).await? {
+        match self.propose_mapping(request, body).await? {
             (revision, Answer::Unmapped(unmapped)) => self.revoked(revision, &unmapped, name).await,
             (_, Answer::Done(done)) => {
                 let (volume, log_time_ms) = (Some(self.volume_now(done.id, name)), self.log_time().get());

@@ -13,6 +13,7 @@ use pflex_proto::{
 
 use super::jobs::{JobKey, JobSample};
 use crate::{
+    api::volume_keys::locked_volumes,
     liveness::{
         Condition, Stall,
         progress::{Idle, Lag},
@@ -61,6 +62,7 @@ impl Detector {
         stalls.extend(sample.black_holes.iter().filter_map(|sds| black_hole(state, *sds)));
         for (component, report) in &sample.reports {
             stalls.extend(waiting_io(state, *component, &report.waiting, sample.timeout));
+            stalls.extend(report.volume_keys.as_ref().and_then(|keys| locked_volumes(state, *component, keys)));
             stalls
                 .extend(report.disk.as_ref().and_then(|disk| short_of_space(state.component_label(*component)?, disk)));
         }

@@ -23,7 +23,7 @@ use crate::{
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A component that has not reported for this long is silent, which is said elsewhere. Its last report is out of date.
-const REPORT_VALID: Duration = Duration::from_secs(25);
+pub(super) const REPORT_VALID: Duration = Duration::from_secs(25);
 /// The states of `why` that say that an object is well.
 const HEALTHY_STATES: [&str; 3] = ["ok", "alive", "ACTIVE"];
 

@@ -33,6 +33,7 @@ mod register;
 mod relocate;
 mod rename;
 mod reshape;
+mod rewrap;
 mod scrub;
 mod secret;
 mod session;
@@ -204,6 +205,7 @@ impl State {
             Body::AssignDevice(assign) => self.assign_device(assign),
             Body::CreateVolume(create) => self.create_volume(context, create),
             Body::ResizeVolume(resize) => self.resize_volume(resize),
+            Body::RewrapKeys(rewrap) => self.rewrap_keys(context, rewrap),
             Body::MapVolume(map) => self.map_volume(context, map),
             Body::MapVolumeIf(map) => self.map_volume_if(context, map),
             Body::SetAccessLimit(set) => self.set_access_limit(set),

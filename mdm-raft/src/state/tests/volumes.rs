@@ -1,6 +1,10 @@
 //! Conversations about volumes and mappings.
 
-use super::world::{GIB, World, create_sdc, create_volume, delete, map, unmap};
+use super::{
+    cuts::take,
+    snapshots::{clone, protect},
+    world::{GIB, World, create_sdc, create_volume, delete, map, unmap},
+};
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::MapChange,
@@ -140,4 +144,44 @@ fn limits_change_alone_and_revoke_nothing() {
     }
     assert_eq!(world.state.volume_by_name("v").unwrap().epoch.get(), 1, "tokens stay good");
     assert!(world.reloaded() == world.state);
+}
+
+fn encrypted(name: &str, key: u8) -> Body {
+    let (name, wrapped_key) = (name.to_owned(), vec![key; 92]);
+    Body::CreateVolume(proto::CreateVolume { name, size_bytes: GIB, wrapped_key, ..Default::default() })
+}
+
+fn rewrap(old: &[u8], new: &[u8]) -> Body {
+    Body::RewrapKeys(proto::RewrapKeys { keys: vec![proto::RewrappedKey { old: old.to_vec(), new: new.to_vec() }] })
+}
+
+#[test]
+fn one_command_rewraps_a_volume_with_its_clones_and_unprotected_snapshots() {
+    let mut world = World::with_sds(2);
+    for body in [encrypted("v", 1), encrypted("other", 2), create_volume("plain", GIB)] {
+        world.ok(body);
+    }
+    take(&mut world, &[("v", "a")]);
+    take(&mut world, &[("v", "kept")]);
+    world.ok(clone("v@a", "c"));
+    world.ok(protect("v@kept", 3_600_000));
+    assert_eq!(rewrap(&[1; 92], &[3; 92]).since(), 9, "older members would not apply it");
+    for expected in [3, 0] {
+        assert!(matches!(world.ok(rewrap(&[1; 92], &[3; 92])), Answer::Done(done) if done.id == expected));
+    }
+    let state = world.reloaded();
+    let key = |name| state.volume_by_name(name).unwrap().wrapped_key.first().copied();
+    let keys = ["v", "v@a", "c", "v@kept", "other", "plain"].map(key);
+    assert_eq!(keys, [Some(3), Some(3), Some(3), Some(1), Some(2), None]);
+}
+
+#[test]
+fn a_rewrap_neither_adds_nor_removes_encryption() {
+    let mut world = World::with_sds(2);
+    world.ok(encrypted("v", 1));
+    world.ok(create_volume("plain", GIB));
+    let no_keys = Body::RewrapKeys(proto::RewrapKeys::default());
+    for wrong in [rewrap(&[], &[3; 92]), rewrap(&[1; 92], &[]), rewrap(&[1; 92], &[3; 257]), no_keys] {
+        assert_eq!(world.refused(wrong), ErrorCode::Invalid);
+    }
 }

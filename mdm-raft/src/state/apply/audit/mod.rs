@@ -191,6 +191,7 @@ impl State {
             Body::RunTick(run) => self.run_tick_deed(run),
             Body::CreateVolume(create) => Self::create_volume_deed(create),
             Body::ResizeVolume(resize) => Self::resize_volume_deed(resize),
+            Body::RewrapKeys(_) => self.rewrap_keys_deed(),
             Body::MapVolume(map) => Self::map_volume_deed(map),
             Body::LimitMapping(limit) => Self::limit_mapping_deed(limit),
             Body::MapVolumeIf(map) => Self::map_volume_deed(&self.without_conditions(map)),
