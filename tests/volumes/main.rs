@@ -11,6 +11,7 @@ mod kit;
 mod lost_mdms;
 mod model;
 mod random;
+mod transfers;
 
 use kit::{Cluster, io::disk_of, stderr};
 use pflex_jepsen::nbd::NbdClient;

@@ -1,0 +1,200 @@
+//! Exports and imports that are long, run side by side, or are killed.
+
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    process::{Child, Command, Stdio},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use crate::{
+    attach,
+    kit::{
+        Cluster,
+        io::{BLOCK, MIB, block, eventually, expect_block, until},
+    },
+    refused,
+};
+
+/// A command whose input and output are pipes, so that it runs until the test serves them.
+struct Running(Child);
+
+impl Running {
+    /// `shell` runs first, in the same process.
+    fn start(cluster: &Cluster, shell: &str, words: &str) -> Self {
+        let mut command = Command::new("/usr/bin/env");
+        command.args(["--default-signal=HUP", "/bin/sh", "-c", &format!("{shell}\nexec \"$0\" {words}")]);
+        command.arg(env!("CARGO_BIN_EXE_pflex")).env_clear().env("HOME", cluster.dir().parent().unwrap());
+        Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
+    }
+
+    /// An export that has written its first byte, and then blocks.
+    fn export(cluster: &Cluster, shell: &str, snapshot: &str) -> Self {
+        let mut export = Self::start(cluster, shell, &format!("volume export {snapshot}"));
+        export.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        export
+    }
+
+    /// An import that has got all of `stream` but its last byte, and has labelled its volume.
+    fn import(cluster: &Cluster, name: &str, stream: &[u8]) -> Self {
+        let mut import = Self::start(cluster, "", &format!("volume import {name}"));
+        import.feed(&stream[..stream.len() - 1]);
+        eventually("the import begins", || {
+            cluster.expect(0, "label list volume -o json").contains("import.as").then_some(())
+        });
+        import
+    }
+
+    fn feed(&mut self, bytes: &[u8]) {
+        self.0.stdin.as_mut().unwrap().write_all(bytes).unwrap();
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).unwrap();
+    }
+
+    /// Lets it run to its end, and returns whether it succeeded.
+    fn finish(mut self) -> bool {
+        drop(self.0.stdin.take());
+        std::io::copy(self.0.stdout.as_mut().unwrap(), &mut std::io::sink()).unwrap();
+        self.0.wait().unwrap().success()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+/// The export of snapshot `h{hour}` of a volume of 2 MiB, in which block `hour` was written. All but hour 0 are differences.
+fn stream(hour: u64) -> Vec<u8> {
+    let frame = |kind: u32, offset: u64, payload: &[u8]| {
+        let length = payload.len() as u64;
+        let frame = [&kind.to_le_bytes()[..], &offset.to_le_bytes(), &length.to_le_bytes(), payload].concat();
+        [&frame[..], &crc32c::crc32c(&frame).to_le_bytes()].concat()
+    };
+    let origin = |hour: u64| json!({"name": format!("db@h{hour}"), "id": format!("{hour}-0")});
+    let since = hour.checked_sub(1).map(origin);
+    let header = json!({"snapshot": origin(hour), "since": since, "size_bytes": 2 * MIB, "encrypted": false});
+    let (header, data) = (frame(1, 0, header.to_string().as_bytes()), frame(2, hour * BLOCK, &block(hour + 1)));
+    let body = [&b"PFLEXVOL\x01\0\0\0"[..], &header, &data].concat();
+    let end = frame(4, 0, ring::digest::digest(&ring::digest::SHA256, &body).as_ref());
+    [body, end].concat()
+}
+
+fn with_snapshots(names: &[&str]) -> Cluster {
+    let cluster = Cluster::start();
+    attach(&cluster, "demo").write(0, &block(1).repeat(2_048), false).unwrap();
+    for name in names {
+        cluster.expect(0, &format!("snapshot create demo@{name}"));
+    }
+    cluster
+}
+
+fn is_mapped(cluster: &Cluster, snapshot: &str) -> bool {
+    cluster.json(&format!("snapshot show {snapshot} -o json"))["mapped_to"] != json!([])
+}
+
+#[test]
+fn a_chain_longer_than_the_limits_of_snapshots_layers_and_open_files_is_imported() {
+    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let import = |name: &str, hours: std::ops::Range<u64>| {
+        let file = |hour: u64| {
+            let path = dir.path().join(hour.to_string());
+            fs::write(&path, stream(hour)).unwrap();
+            path.display().to_string()
+        };
+        let files = hours.map(file).collect::<Vec<_>>().join(" ");
+        assert!(Running::start(&cluster, "ulimit -n 64", &format!("volume import {name} {files}")).finish());
+        cluster.expect(0, &format!("snapshot list {name} -o name")).lines().count()
+    };
+    assert_eq!(import("first", 0..150), 100);
+    // This one begins as a clone, on 100 layers.
+    assert_eq!(import("second", 150..180), 30);
+    for (name, hours) in [("first@h50", 51), ("first", 150), ("second@h150", 151), ("second", 180)] {
+        let (mut disk, mut next) = (attach(&cluster, name), block(1));
+        (0..hours).for_each(|hour| expect_block(&mut disk, hour * BLOCK, hour + 1));
+        disk.read(hours * BLOCK, &mut next).unwrap();
+        assert!(next.iter().all(|byte| *byte == 0), "{name} has a later hour");
+    }
+}
+
+#[test]
+fn an_import_leaves_a_running_one_alone_and_replaces_a_killed_one() {
+    let (cluster, stream) = (Cluster::start(), stream(0));
+    let file = cluster.dir().join("full.pfx");
+    fs::write(&file, &stream).unwrap();
+    let mut first = Running::import(&cluster, "a", &stream);
+    refused(&cluster, 4, &format!("volume import a {}", file.display()), "another import of a is running");
+    first.feed(&stream[stream.len() - 1..]);
+    assert!(first.finish());
+    assert_eq!(cluster.json("volume show a -o json")["mapped_to"], json!([]));
+
+    drop(Running::import(&cluster, "b", &stream));
+    cluster.expect(0, &format!("volume import b {}", file.display()));
+
+    // Its input stays open and silent.
+    let mut hung_up = Running::import(&cluster, "c", &stream);
+    hung_up.signal(Signal::HUP);
+    assert_eq!(eventually("it ends", || hung_up.0.try_wait().unwrap()).code(), Some(1));
+    let mut volumes: Vec<_> = cluster.expect(0, "volume list -o name").lines().map(str::to_owned).collect();
+    volumes.sort();
+    assert_eq!(volumes, ["a", "b", "demo"]);
+}
+
+#[test]
+fn an_import_goes_on_when_its_access_token_is_replaced() {
+    let (cluster, stream) = (Cluster::start(), stream(0));
+    for words in ["user create alice --role operator --password-stdin", "login alice --password-stdin"] {
+        let mut command = Running::start(&cluster, "", words);
+        command.feed(b"correct horse battery\n");
+        assert!(command.finish(), "{words}");
+    }
+    let mut import = Running::import(&cluster, "a", &stream);
+    // As after 15 minutes: the next command renews the login, which voids the access token that the import began with.
+    let path = cluster.dir().with_file_name(".config/pflex/logins.toml");
+    let mut logins: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
+    logins["logins"][0]["access_until_ms"] = 0.into();
+    import.signal(Signal::STOP);
+    fs::write(&path, logins.to_string()).unwrap();
+    cluster.expect(0, "volume list");
+    import.signal(Signal::CONT);
+    import.feed(&stream[stream.len() - 1..]);
+    assert!(import.finish());
+}
+
+#[test]
+fn exports_share_a_mapping_and_a_signal_ends_it() {
+    let cluster = with_snapshots(&["a"]);
+    for signal in [Signal::HUP, Signal::INT, Signal::TERM] {
+        let mut export = Running::export(&cluster, "", "demo@a");
+        export.signal(signal);
+        assert_eq!(eventually("it ends", || export.0.try_wait().unwrap()).code(), Some(1));
+        assert!(!is_mapped(&cluster, "demo@a"), "{signal:?}");
+    }
+    let (first, under_nohup) =
+        (Running::export(&cluster, "", "demo@a"), Running::export(&cluster, "trap '' HUP", "demo@a"));
+    under_nohup.signal(Signal::HUP);
+    assert!(first.finish() && is_mapped(&cluster, "demo@a"));
+    assert!(under_nohup.finish() && !is_mapped(&cluster, "demo@a"));
+    assert_eq!(cluster.json("label list volume -o json"), json!([]));
+}
+
+#[test]
+fn a_new_leader_removes_the_mapping_of_a_killed_export_and_no_other() {
+    let cluster = with_snapshots(&["before", "during", "killed"]);
+    cluster.expect(0, "volume map demo@before sdc1");
+    let exports = ["before", "during", "killed"].map(|name| Running::export(&cluster, "", &format!("demo@{name}")));
+    cluster.expect(0, "volume map demo@during sdc1");
+    drop(exports);
+    cluster.kill("mdm1");
+    cluster.up(0);
+    cluster.expect(0, "settings set health.stale_ms=10000");
+    until(&cluster, "label list volume", |labels| *labels == json!([]));
+    let mapped = ["demo@before", "demo@during", "demo@killed"].map(|name| is_mapped(&cluster, name));
+    assert_eq!(mapped, [true, true, false]);
+}
