@@ -11,7 +11,7 @@ use std::{
 
 use kit::{
     Cluster,
-    io::{BLOCK, PATIENCE, disk_of, eventually},
+    io::{BLOCK, PATIENCE, disk_of, eventually, until},
     search, stderr,
 };
 use pflex_jepsen::nbd::{NbdClient, NbdError};
@@ -76,4 +76,97 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
     write_key("a5");
     restart();
     assert!(is_refused(), "another key is none");
+}
+
+/// Writes a key file in the cluster's directory with one key for each digit, and returns its path.
+fn key_file(cluster: &Cluster, name: &str, digits: &str) -> String {
+    let mut file = tempfile::NamedTempFile::new_in(cluster.dir()).unwrap();
+    for digit in digits.chars() {
+        std::io::Write::write_all(&mut file, format!("{}\n", digit.to_string().repeat(64)).as_bytes()).unwrap();
+    }
+    let path = cluster.dir().join(name);
+    file.persist(&path).unwrap();
+    path.display().to_string()
+}
+
+/// A cluster whose client has key `a` in the file `client.key`.
+fn with_client_key() -> Cluster {
+    let cluster = Cluster::start();
+    let (key, config) = (key_file(&cluster, "client.key", "a"), cluster.dir().join("sdc1/config.toml"));
+    fs::write(&config, format!("volume_key_file = {key:?}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
+    cluster.kill("sdc1");
+    cluster.up(0);
+    cluster
+}
+
+#[track_caller]
+fn refused(cluster: &Cluster, words: &str, why: &str) {
+    let output = cluster.run(words, &[]);
+    assert!(output.status.code() == Some(4) && stderr(&output).contains(why), "pflex {words}: {output:?}");
+}
+
+#[test]
+fn a_wrong_key_is_named_until_the_client_gets_the_right_one() {
+    let cluster = with_client_key();
+    let create = |key: String| format!("volume create payroll --size 4MiB --if-not-exists --key-file {key}");
+    cluster.expect(0, &create(key_file(&cluster, "b.key", "b")));
+    refused(&cluster, &create(key_file(&cluster, "c.key", "c")), "another key");
+    refused(&cluster, "volume map payroll sdc1 --wait --timeout 2m", "another key");
+    let is_named = |json: &serde_json::Value| json.to_string().contains("cannot open volume payroll: the volume's key");
+    until(&cluster, "status", is_named);
+    cluster.expect(8, "status --check");
+    until(&cluster, "why volume payroll", is_named);
+    until(&cluster, "why sdc sdc1", is_named);
+
+    key_file(&cluster, "client.key", "ab");
+    cluster.expect(0, "volume map payroll sdc1 --wait --timeout 2m");
+    until(&cluster, "status", |json| !is_named(json));
+}
+
+#[test]
+fn after_a_rotation_the_new_key_alone_opens_volumes_snapshots_and_clones() {
+    let cluster = with_client_key();
+    let (old, new) = (key_file(&cluster, "a.key", "a"), key_file(&cluster, "b.key", "b"));
+    for name in ["payroll", "other"] {
+        cluster.expect(0, &format!("volume create {name} --size 4MiB --key-file {old}"));
+    }
+    cluster.expect(0, "volume map payroll sdc1 --wait --timeout 2m");
+    let mut open = disk_of(&cluster, "payroll");
+    open.write(0, &text(), true).unwrap();
+    for words in [
+        "snapshot create payroll@a",
+        "volume clone payroll@a copy",
+        "volume flatten copy --wait",
+        "snapshot create other@kept --protect 1h",
+    ] {
+        cluster.expect(0, words);
+    }
+    let rotate = |which: &str| format!("volume rotate-key {which} --key-file {new} --old-key-file {old}");
+    refused(&cluster, &format!("volume rotate-key payroll --key-file {new}"), "none of the given keys");
+    refused(&cluster, &rotate("demo"), "not encrypted");
+    refused(&cluster, &rotate("payroll"), "not reported by sdc sdc1");
+
+    key_file(&cluster, "client.key", "ba");
+    let dry_run = rotate("payroll --dry-run");
+    until(&cluster, &dry_run, |rows| rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["key"] == "old")));
+    let rotated = cluster.json(&rotate("payroll -o json"));
+    let rotated: Vec<_> = rotated.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect();
+    assert_eq!(rotated, ["new"; 3]);
+    open.write(BLOCK, &text(), true).unwrap();
+    // The rest, as after an interruption.
+    refused(&cluster, &rotate("--all"), "the old key still wraps other@kept");
+
+    key_file(&cluster, "client.key", "b");
+    for process in ["mdm1", "sdc1"] {
+        cluster.kill(process);
+    }
+    cluster.up(0);
+    for (name, offset) in [("payroll", 0), ("payroll", BLOCK), ("payroll@a", 0), ("copy", 0)] {
+        cluster.expect(0, &format!("volume map {name} sdc1 --wait --timeout 2m"));
+        let mut read = vec![0; BLOCK as usize];
+        disk_of(&cluster, name).read(offset, &mut read).unwrap();
+        assert!(read == text(), "{name}");
+    }
+    cluster.expect(0, "volume map other sdc1 --wait --timeout 2m");
+    refused(&cluster, "volume map other@kept sdc1 --wait --timeout 2m", "another key");
 }

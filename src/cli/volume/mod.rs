@@ -5,6 +5,7 @@ mod chunks;
 mod promise;
 mod record;
 mod relocate;
+mod rotate_key;
 mod serve;
 pub(super) mod space;
 mod unmap;
@@ -15,7 +16,10 @@ use std::{
 };
 
 use clap::{Subcommand, ValueEnum};
-use pflex_common::{input::NewSize, volume_key::ClientKey};
+use pflex_common::{
+    input::NewSize,
+    volume_key::{ClientKey, KeyError, KeyRing},
+};
 use pflex_proto::pb::{
     CloneVolumeRequest, CreateVolumeRequest, DeleteRequest, LimitMappingRequest, MapVolumeIfRequest, RenameRequest,
     ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume, admin_client::AdminClient,
@@ -85,7 +89,7 @@ pub(super) enum Verb {
         /// stops while no leader answers.
         #[arg(long, value_enum, default_value_t = Mode::Lease)]
         token_mode: Mode,
-        /// Encrypt it: the key of the clients that are to use it, the same file as their `volume_key_file`. No server sees it.
+        /// Encrypt it with the first key of this file, which its clients need in their `volume_key_file`. No server sees it.
         #[arg(long, value_name = "FILE")]
         key_file: Option<PathBuf>,
         /// Succeed if it exists already with these properties.
@@ -215,6 +219,10 @@ pub(super) enum Verb {
     /// Make a volume of exported files. It appears only if all of them are whole.
     #[command(after_help = "Example:\n  pflex volume import db-copy monday.pfx tuesday.pfx")]
     Import(import::Args),
+    /// Wrap the keys of encrypted volumes with a new key, while they are in use. No data is rewritten.
+    #[command(after_help = "Examples:\n  pflex volume rotate-key --all --key-file /etc/pflex/volumes.key\n  \
+                            pflex volume rotate-key payroll --key-file new.key --old-key-file old.key")]
+    RotateKey(rotate_key::Args),
     /// Show where its chunks are.
     #[command(after_help = "Example:\n  pflex volume chunks db --first 0 --count 16")]
     Chunks(chunks::Args),
@@ -225,7 +233,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
     match verb {
         Verb::Create { name, size, pool, token_mode, key_file, if_not_exists } => {
             let what = format!("create volume {name}");
-            let encrypted = key_file.is_some();
+            let keys = key_file.as_deref().map(KeyRing::load).transpose().map_err(key_failure)?;
+            let wrapped_key = keys.as_ref().and_then(KeyRing::first).map(ClientKey::new_volume_key).transpose();
             let token_mode = match token_mode {
                 Mode::Lease => TokenMode::Lease,
                 Mode::PerIo => TokenMode::PerIo,
@@ -237,14 +246,11 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 size_bytes: size,
                 token_mode: token_mode.into(),
                 if_not_exists,
-                wrapped_key: key_file.map_or_else(|| Ok(Vec::new()), |file| new_key(&file))?,
+                wrapped_key: wrapped_key.map_err(key_failure)?.unwrap_or_default(),
             };
             let volume = change!(session, &what, AdminClient.create_volume(request))?;
             check_size(&what, &volume, size)?;
-            if encrypted && volume.wrapped_key.is_empty() {
-                return Err(Failure::new(Exit::Conflict, format!("{what}: it exists and is not encrypted"))
-                    .remedy("choose another name"));
-            }
+            keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
             promise::check(&session, &volume).await;
             print(tool, &session, &volume).await
         }
@@ -337,6 +343,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Import(args) => {
             print(tool, &session, &import::run(args, &snapshot::patient(tool, &session)).await?).await
         }
+        Verb::RotateKey(args) => rotate_key::run(args, tool, &session).await,
         Verb::Chunks(args) => chunks::run(args, tool, &session).await,
     }
 }
@@ -374,8 +381,20 @@ async fn resize(
 
 /// A new volume's key, which only clients can unwrap.
 pub(super) fn new_key(file: &Path) -> Result<Vec<u8>, Failure> {
-    let key = ClientKey::load(file).and_then(|key| key.new_volume_key());
-    key.map_err(|error| Failure::new(Exit::Usage, error.to_string()).cause(error))
+    ClientKey::load(file).and_then(|key| key.new_volume_key()).map_err(key_failure)
+}
+
+fn key_failure(error: KeyError) -> Failure {
+    Failure::new(Exit::Usage, error.to_string()).cause(error)
+}
+
+/// With `--if-not-exists` the volume may be an older one, which these keys must open.
+fn check_key(what: &str, volume: &Volume, keys: &KeyRing) -> Result<(), Failure> {
+    if keys.unwrap(&volume.wrapped_key).is_ok() {
+        return Ok(());
+    }
+    let state = if volume.wrapped_key.is_empty() { "is not encrypted" } else { "is encrypted with another key" };
+    Err(Failure::new(Exit::Conflict, format!("{what}: it exists and {state}")).remedy("choose another name"))
 }
 
 /// "If it does not exist" is about this very volume: a script that asked for another size must not go on with this one.
