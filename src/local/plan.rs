@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     error::{Exit, Failure},
-    units::format_size,
+    units::{format_size, parse_size, print_note},
 };
 
 const DEFAULT_COUNTS: Counts = Counts { mdm: 3, sds: 3, sdc: 1 };
@@ -15,6 +15,14 @@ const DEFAULT_DEVICE_SIZE_BYTES: u64 = 16 << 30;
 const LEAST_DEVICE_SIZE_BYTES: u64 = 1 << 30;
 /// On one machine more are no test of anything.
 const MOST_DEVICES: u32 = 16;
+
+/// The value of `--device-size`, rounded up to whole MiB. A size that is too small is left for [`plan`] to refuse.
+pub(super) fn parse_device_size(text: &str) -> Result<u64, String> {
+    let typed = parse_size(text)?;
+    let bytes = typed.checked_next_multiple_of(1 << 20).filter(|_| typed >= LEAST_DEVICE_SIZE_BYTES).unwrap_or(typed);
+    print_note((bytes != typed).then(|| format!("--device-size {text} is rounded up to {} MiB", bytes >> 20)));
+    Ok(bytes)
+}
 
 /// What the flags say; what they leave out is the directory's, else the default.
 #[derive(Clone, Copy, Default, Debug)]
@@ -130,6 +138,11 @@ mod tests {
         let counts = Counts { mdm: 1, sds: 2, sdc: 1 };
         let plan = Plan { counts, port_offset: 100, device_size_bytes: 2 << 30, devices: 1 };
         Marker::new(&plan, Uuid::new_v4)
+    }
+
+    #[test]
+    fn a_device_size_is_rounded_up_to_whole_mib() {
+        assert_eq!(["10GB", "1.5G", "4KiB"].map(parse_device_size), [Ok(9_537 << 20), Ok(3 << 29), Ok(4_096)]);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use super::{
     down,
     layout::{Counts, Directories, Kind, Layout, Process},
     marker::Marker,
-    plan::{Plan, Wishes, plan},
+    plan::{Plan, Wishes, parse_device_size, plan},
     populate::{self, Waiting},
     ports,
 };
@@ -37,7 +37,7 @@ use crate::{
     output::{self, Document, Format, Record},
     target::Target,
     trace::Trace,
-    units::{format_size, parse_size},
+    units::format_size,
 };
 
 /// A first start takes seconds, a resync after a crash more.
@@ -77,8 +77,8 @@ pub(crate) struct UpArgs {
     /// Devices of each server [default: 1].
     #[arg(long, value_name = "NUMBER")]
     devices: Option<u32>,
-    /// Size of each device, a sparse file [default: 16GiB].
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    /// Size of each device, a sparse file; rounded up to whole MiB [default: 16GiB].
+    #[arg(long, value_name = "SIZE", value_parser = parse_device_size)]
     device_size: Option<u64>,
 }
 
