@@ -54,7 +54,7 @@ fn judge(browser: &Browser, url: &str, paths: &[&str]) {
 }
 
 /// Pages that are there for everybody who is logged in as an administrator.
-const PAGES: [&str; 20] = [
+const PAGES: [&str; 21] = [
     "/",
     "/alerts",
     "/pools",
@@ -64,6 +64,7 @@ const PAGES: [&str; 20] = [
     "/devices",
     "/clients/sdc1",
     "/mappings",
+    "/schedules",
     "/cluster",
     "/rebuilds",
     "/events",

@@ -206,9 +206,7 @@ async fn set(
             format!("{what} and delete {count} of its snapshots")
         }
         None if !is_same => {
-            eprintln!(
-                "warning: the MDM leader runs an older release, which may delete old snapshots after this change"
-            );
+            eprintln!("warning: an MDM runs an older release, which may delete old snapshots after this change");
             args.yes = true;
             what.clone()
         }
@@ -221,7 +219,7 @@ async fn set(
     Ok(confirmed(session, args, &action, &now.name, set).await?.is_some())
 }
 
-/// None from a leader of release 0.3.0. That one would silently drop a calendar, so a request with one is refused here.
+/// None from an MDM of release 0.3.0. As leader it would silently drop a calendar, so a request with one is refused here.
 async fn preview(
     session: &Session,
     what: &str,
@@ -229,7 +227,7 @@ async fn preview(
 ) -> Result<Option<SchedulePreview>, Failure> {
     match ask!(session, what, FRESH, SnapshotsClient.preview_schedule(request.clone())) {
         Err(failure) if failure.is_of_an_unknown_method() => match request.calendar {
-            Some(_) => Err(Failure::new(Exit::Conflict, format!("cannot {what}: the MDM leader knows no time of day"))
+            Some(_) => Err(Failure::new(Exit::Conflict, format!("cannot {what}: an MDM runs an older release"))
                 .remedy("upgrade all MDMs first")),
             None => Ok(None),
         },

@@ -69,6 +69,21 @@ impl Gateway {
         (status, value)
     }
 
+    /// The answer of the console's own API, whatever its status.
+    pub(crate) fn send_to_console(&self, key: &str, path: &str, body: Option<&Value>) -> Value {
+        let (url, bearer) = (format!("https://{}/api/v1/{path}", self.cluster.at(5000)), format!("Bearer {key}"));
+        let answer = match body {
+            Some(body) => self
+                .agent
+                .post(url)
+                .header("authorization", bearer)
+                .content_type("application/json")
+                .send(body.to_string()),
+            None => self.agent.get(url).header("authorization", bearer).call(),
+        };
+        serde_json::from_str(&answer.unwrap().body_mut().read_to_string().unwrap()).expect(path)
+    }
+
     #[track_caller]
     pub(crate) fn get(&self, path: &str) -> Value {
         ok(self.send(&self.operator, &format!("/api/{path}"), None))

@@ -6,6 +6,7 @@ mod client;
 mod guards;
 #[path = "../kit/mod.rs"]
 mod kit;
+mod schedules;
 
 use std::thread;
 

@@ -5,7 +5,7 @@ use pflex_proto::pb::{
     ClusterStatusRequest, LimitsRequest, ListBadTokensRequest, ListEventsRequest, ListKeysRequest, ListPgsRequest,
     ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole, admin_client::AdminClient,
     cluster_client::ClusterClient, insight_client::InsightClient, refused_tokens_client::RefusedTokensClient,
-    tokens_client::TokensClient, users_client::UsersClient, work_client::WorkClient,
+    snapshots_client::SnapshotsClient, tokens_client::TokensClient, users_client::UsersClient, work_client::WorkClient,
 };
 
 use super::{
@@ -14,6 +14,7 @@ use super::{
         names_of_clients, of_alert, of_client, of_device, of_event, of_group, of_job, of_key, of_limit, of_mappings,
         of_member, of_pool, of_refused, of_server, of_token, of_user, of_volume, servers_of_devices,
     },
+    schedules,
     table::{Column, Table},
 };
 use crate::{cluster::ask, login::Viewer};
@@ -42,10 +43,11 @@ pub(crate) enum List {
     Limits,
     Tokens,
     RefusedTokens,
+    Schedules,
 }
 
 impl List {
-    pub(crate) const ALL: [Self; 16] = [
+    pub(crate) const ALL: [Self; 17] = [
         Self::Alerts,
         Self::Volumes,
         Self::Pools,
@@ -62,6 +64,7 @@ impl List {
         Self::Limits,
         Self::Tokens,
         Self::RefusedTokens,
+        Self::Schedules,
     ];
 
     pub(crate) const fn path(self) -> &'static str {
@@ -82,6 +85,7 @@ impl List {
             Self::Limits => "/limits",
             Self::Tokens => "/tokens",
             Self::RefusedTokens => "/refused-tokens",
+            Self::Schedules => "/schedules",
         }
     }
 
@@ -103,6 +107,7 @@ impl List {
             Self::Limits => "Limits",
             Self::Tokens => "Tokens",
             Self::RefusedTokens => "Refused tokens",
+            Self::Schedules => "Schedules",
         }
     }
 
@@ -114,6 +119,7 @@ impl List {
             Self::Servers => Some("sds"),
             Self::Devices => Some("device"),
             Self::Clients => Some("sdc"),
+            Self::Schedules => Some("schedule"),
             Self::Members
             | Self::Rebuilds
             | Self::Alerts
@@ -130,7 +136,16 @@ impl List {
 
     /// The others are found from those.
     pub(crate) const fn is_in_menu(self) -> bool {
-        !matches!(self, Self::Keys | Self::Groups | Self::Mappings | Self::Limits | Self::Tokens | Self::RefusedTokens)
+        !matches!(
+            self,
+            Self::Keys
+                | Self::Groups
+                | Self::Mappings
+                | Self::Limits
+                | Self::Tokens
+                | Self::RefusedTokens
+                | Self::Schedules
+        )
     }
 
     /// What somebody may look for who looks at this one.
@@ -144,7 +159,9 @@ impl List {
             Self::Limits => &[Self::Members],
             Self::Users => &[Self::Keys],
             Self::Keys => &[Self::Users],
-            Self::Volumes | Self::Clients => &[Self::Mappings],
+            Self::Volumes => &[Self::Mappings, Self::Schedules],
+            Self::Clients => &[Self::Mappings],
+            Self::Schedules => &[Self::Volumes],
             Self::Mappings => &[Self::Volumes, Self::Clients],
             Self::Servers | Self::Devices | Self::Alerts | Self::Events => &[],
         }
@@ -167,6 +184,7 @@ impl List {
             | Self::Mappings
             | Self::Limits
             | Self::Tokens
+            | Self::Schedules
             | Self::RefusedTokens => UserRole::Monitor,
         }
     }
@@ -271,6 +289,7 @@ impl List {
                 ("iops_limit", "Requests per second"),
                 ("bandwidth_limit", "Bytes per second"),
             ],
+            Self::Schedules => schedules::COLUMNS,
             Self::Limits => &[("name", "Limit of"), ("used", "Used"), ("limit", "Limit"), ("object", "Fullest")],
             Self::Tokens => &[
                 ("id", "Token"),
@@ -376,6 +395,9 @@ impl List {
                 let groups = ask!(caller, AdminClient.list_pgs(ListPgsRequest::default()))?.pgs;
                 let servers = servers_of_devices(&known);
                 groups.iter().map(|group| of_group(group, &servers, &known)).collect()
+            }
+            Self::Schedules => {
+                ask!(caller, SnapshotsClient.list_schedules(list))?.schedules.into_iter().map(schedules::row).collect()
             }
             Self::Limits => {
                 let limits = ask!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;

@@ -17,6 +17,7 @@ mod overview;
 mod pages;
 mod places;
 mod rows;
+mod schedules;
 mod snapshots;
 mod table;
 mod telemetry;

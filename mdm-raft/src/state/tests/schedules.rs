@@ -220,7 +220,7 @@ fn an_outage_of_the_servers_is_reported_and_caught_up_when_they_return() {
     cluster.run(1);
     assert!(cluster.failure().contains("pool p has unavailable placement groups"), "{}", cluster.failure());
     for server in [1, 2] {
-        cluster.world.ok(returned(server, server, 2));
+        cluster.world.ok(returned(server, server, 1));
     }
     cluster.cuts_end = true;
     cluster.run(1);

@@ -1,5 +1,5 @@
-//! The leader's decisions about snapshot schedules. Pure: the state and two clocks come in, commands go out; `api::schedules`
-//! proposes them.
+//! The leader's decisions about snapshot schedules. The state and two clocks come in, and commands go out, which
+//! `api::schedules` proposes. Nothing else is read but the time zone database.
 //!
 //! Reading order: `timetable` (when ticks are), `ledger` (what is remembered), `retention` (what stays), `scheduler` (what to do next).
 //!

@@ -7,6 +7,7 @@ mod guarded;
 mod mappings;
 mod people;
 mod perform;
+mod schedules;
 mod snapshots;
 mod table;
 mod telling;

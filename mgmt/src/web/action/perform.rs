@@ -127,6 +127,8 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
             super::telling::perform(verb, app, given).await
         }
         Verb::Snapshots(verb) => super::snapshots::perform(verb, viewer, given).await,
+        Verb::UndeleteVolume => super::snapshots::undelete(viewer, given).await,
+        Verb::Schedules(verb) => super::schedules::perform(verb, viewer, given).await,
         Verb::People(verb) => super::people::perform(verb, viewer, given).await,
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pflex_proto::pb::{
     CloneVolumeRequest, CreateSnapshotsRequest, DeleteSnapshotsRequest, RestoreVolumeRequest, SnapshotTarget,
-    snapshots_client::SnapshotsClient,
+    UndeleteVolumeRequest, snapshots_client::SnapshotsClient,
 };
 
 use super::{Given, Refusal, table::SnapshotVerb as Verb};
@@ -43,6 +43,12 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
             Ok(format!("Snapshot {snapshot} was deleted."))
         }
     }
+}
+
+pub(super) async fn undelete(viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
+    let request = UndeleteVolumeRequest { request: None, snapshot: given.text("snapshot")? };
+    let volume = change!(viewer.caller, SnapshotsClient.undelete(request))?;
+    Ok(format!("Volume {} is back, with a new id and without its mappings, labels and schedule.", volume.name))
 }
 
 /// The chosen snapshot, once the name of the volume was typed.

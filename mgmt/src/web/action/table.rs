@@ -13,6 +13,7 @@ pub(crate) enum Verb {
     LimitMapping,
     ResizeVolume,
     DeleteVolume,
+    UndeleteVolume,
     Rebalance,
     Scrub,
     PauseRebuild,
@@ -28,6 +29,7 @@ pub(crate) enum Verb {
     TransferLead,
     Acknowledge,
     Snapshots(SnapshotVerb),
+    Schedules(ScheduleVerb),
     Telling(TellingVerb),
     People(PeopleVerb),
 }
@@ -38,6 +40,16 @@ pub(crate) enum SnapshotVerb {
     Take,
     Clone,
     Restore,
+    Delete,
+}
+
+/// What is done with snapshot schedules.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ScheduleVerb {
+    Create,
+    Change,
+    Assign,
+    Unassign,
     Delete,
 }
 
@@ -134,6 +146,12 @@ pub(crate) struct Action {
 const VOLUME: Field = field("volume", "Volume", Kind::Object);
 const SNAPSHOT: Field = field("snapshot", "Snapshot", Kind::Snapshot);
 const VOLUME_AGAIN: Field = field("again", "Type the name of the volume", Kind::Again);
+const SCHEDULE: Field = field("schedule", "Schedule", Kind::Object);
+const EVERY: &str = "Interval, like 15m, 1h or 1d";
+const KEEP: &str = "Snapshots to keep of each level, like 24,7,4";
+const AT: Field = field("at", "Time of day, like 02:30, or any", Kind::Optional);
+const ON: Field = field("on", "Only on these weekdays, like sun or mon-fri", Kind::Optional);
+const TIME_ZONE: Field = field("time_zone", "Time zone, like Europe/Berlin", Kind::Optional);
 const CLIENT: Field = field("client", "Client", Kind::Client);
 const POOL: Field = field("pool", "Pool", Kind::Object);
 const SERVER: Field = field("server", "Server", Kind::Object);
@@ -201,7 +219,22 @@ actions! {
         "The volume and its other snapshots stay as they are. The space returns in the background.",
         [VOLUME, SNAPSHOT, VOLUME_AGAIN];
     DeleteVolume "volumes/delete" Operator Place::Object(List::Volumes), "Delete",
-        "All its data is gone, and nothing brings it back. Its snapshots stay.", [VOLUME, field("again", "Type its name", Kind::Again)];
+        "Its data is gone, except for what its snapshots hold. They stay.", [VOLUME, field("again", "Type its name", Kind::Again)];
+    UndeleteVolume "volumes/undelete" Operator Place::List(List::Volumes), "Restore a deleted volume",
+        "It returns under its name, with the content of one of its snapshots.", [field("snapshot", "Snapshot, like db@monday", Kind::Text)];
+    Schedules(ScheduleVerb::Create) "schedules/create" Operator Place::List(List::Schedules), "Create a schedule",
+        "It takes snapshots of its volumes, and deletes the old ones. Without a time zone, times are UTC.",
+        [field("schedule", "Name", Kind::Text), field("every", EVERY, Kind::Text), field("keep", KEEP, Kind::Text), AT, ON, TIME_ZONE];
+    Schedules(ScheduleVerb::Change) "schedules/change" Operator Place::Object(List::Schedules), "Change",
+        "What is left empty stays as it is. A change that deletes snapshots lists them, and must be confirmed.",
+        [SCHEDULE, field("every", EVERY, Kind::Optional), field("keep", KEEP, Kind::Optional), AT, ON, TIME_ZONE,
+         field("again", "Only to confirm that snapshots are deleted: type its name", Kind::Optional)];
+    Schedules(ScheduleVerb::Assign) "schedules/assign" Operator Place::Object(List::Schedules), "Add a volume",
+        "The volume leaves any other schedule.", [SCHEDULE, field("volume", "Volume", Kind::Text)];
+    Schedules(ScheduleVerb::Unassign) "schedules/unassign" Operator Place::Object(List::Schedules), "Remove a volume",
+        "Its snapshots stay.", [SCHEDULE, field("volume", "Volume", Kind::Text)];
+    Schedules(ScheduleVerb::Delete) "schedules/delete" Operator Place::Object(List::Schedules), "Delete",
+        "No more snapshots are taken. Those that exist stay.", [SCHEDULE, field("again", "Type its name", Kind::Again)];
     Rebalance "pools/rebalance" Operator Place::Object(List::Pools), "Rebalance",
         "Copies move until each device holds its share.", [POOL];
     Scrub "pools/scrub" Operator Place::Object(List::Pools), "Scrub",

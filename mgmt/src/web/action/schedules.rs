@@ -1,0 +1,119 @@
+//! What operators do with snapshot schedules.
+
+use pflex_common::input::parse_duration;
+use pflex_proto::pb::{
+    AssignScheduleRequest, Calendar, DeleteScheduleRequest, ListRequest, Schedule, SchedulePreview, SetScheduleRequest,
+    snapshots_client::SnapshotsClient,
+};
+use tonic::Code;
+
+use super::{Given, Refusal, table::ScheduleVerb as Verb};
+use crate::{
+    cluster::{ask, change},
+    login::Viewer,
+};
+
+pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
+    let (caller, name) = (&viewer.caller, given.text("schedule")?);
+    match verb {
+        Verb::Create => {
+            for field in ["every", "keep"] {
+                given.text(field)?;
+            }
+            let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), given)? };
+            preview(viewer, &request).await?;
+            change!(caller, SnapshotsClient.set_schedule(request))?;
+            Ok(format!("Schedule {name} was created. Add volumes on its page."))
+        }
+        Verb::Change => {
+            let request = request(&name, find(viewer, &name).await?, given)?;
+            let SchedulePreview { deleted_snapshots: names, deleted_count: count } = preview(viewer, &request).await?;
+            if count > 0 && given.raw("again").trim() != name {
+                return Err(Refusal::NotYet(format!(
+                    "this change deletes {count} snapshots: {}{}. To confirm it, repeat it with the name of the schedule \
+                     typed into the last field (`again`)",
+                    names.join(", "),
+                    if count > names.len() as u64 { " and more" } else { "" },
+                )));
+            }
+            change!(caller, SnapshotsClient.set_schedule(request))?;
+            Ok(match count {
+                0 => format!("Schedule {name} was changed."),
+                _ => format!("Schedule {name} was changed. {count} snapshots go when the next ones have been taken."),
+            })
+        }
+        Verb::Assign => {
+            let volume = given.text("volume")?;
+            let said = format!("Volume {volume} is on schedule {name}.");
+            change!(
+                caller,
+                SnapshotsClient.assign_schedule(AssignScheduleRequest { request: None, volume, schedule: name })
+            )?;
+            Ok(said)
+        }
+        Verb::Unassign => {
+            let volume = given.text("volume")?;
+            if !find(viewer, &name).await?.volumes.values().any(|member| *member == volume) {
+                return Err(Refusal::Value(format!("volume {volume} is not on schedule {name}")));
+            }
+            let said = format!("Volume {volume} is on no schedule. Its snapshots stay.");
+            change!(caller, SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }))?;
+            Ok(said)
+        }
+        Verb::Delete => {
+            if given.text("again")? != name {
+                return Err(Refusal::Value(format!("what you typed is not “{name}”, so it was not deleted")));
+            }
+            let said = format!("Schedule {name} was deleted. Its snapshots stay.");
+            change!(caller, SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule: name }))?;
+            Ok(said)
+        }
+    }
+}
+
+async fn find(viewer: &Viewer, name: &str) -> Result<Schedule, Refusal> {
+    let request = ListRequest { stale: false, name: name.to_owned() };
+    Ok(ask!(viewer.caller, SnapshotsClient.list_schedules(request))?.schedules.pop().unwrap_or_default())
+}
+
+/// A leader of release 0.3.0 has no preview. It would drop a calendar, and delete snapshots that nobody was asked about.
+async fn preview(viewer: &Viewer, request: &SetScheduleRequest) -> Result<SchedulePreview, Refusal> {
+    match ask!(viewer.caller, SnapshotsClient.preview_schedule(request.clone())) {
+        Err(error) if error.code() == Some(Code::Unimplemented) => {
+            Err(Refusal::NotYet("an MDM runs an older release; upgrade all MDMs first".to_owned()))
+        }
+        answer => Ok(answer?),
+    }
+}
+
+/// `old` with the fields that are not empty.
+fn request(name: &str, old: Schedule, given: &Given) -> Result<SetScheduleRequest, Refusal> {
+    let field = |name| Some(given.raw(name).trim()).filter(|text| !text.is_empty());
+    let (at, on, time_zone) = (field("at"), field("on"), field("time_zone"));
+    let any_time = at == Some("any");
+    let remove_calendar = any_time && old.calendar.is_some();
+    let calendar = (!any_time && at.or(on).or(time_zone).is_some()).then(|| {
+        let old = old.calendar.unwrap_or_default();
+        let or_old = |new: Option<&str>, old| new.map_or(old, str::to_owned);
+        Calendar { at: or_old(at, old.at), on: or_old(on, old.on), time_zone: or_old(time_zone, old.time_zone) }
+    });
+    Ok(SetScheduleRequest {
+        schedule: name.to_owned(),
+        every_minutes: field("every").map_or(Ok(old.every_minutes), minutes)?,
+        keep: field("keep").map_or(Ok(old.keep), numbers)?,
+        calendar,
+        remove_calendar,
+        ..Default::default()
+    })
+}
+
+fn minutes(text: &str) -> Result<u32, Refusal> {
+    let ms = parse_duration(text).ok().map(|duration| duration.as_millis()).filter(|ms| ms.is_multiple_of(60_000));
+    ms.and_then(|ms| u32::try_from(ms / 60_000).ok())
+        .ok_or_else(|| Refusal::Value(format!("`every` is “{text:.40}”; give whole minutes, like 15m, 1h or 1d")))
+}
+
+fn numbers(text: &str) -> Result<Vec<u32>, Refusal> {
+    let numbers: Result<_, _> = text.split(',').map(|number| number.trim().parse()).collect();
+    numbers.map_err(|_| Refusal::Value(format!("`keep` is “{text:.40}”; give a number for each level, like 24,7,4")))
+}

@@ -1,0 +1,42 @@
+//! The list of snapshot schedules.
+
+use pflex_proto::pb::Schedule;
+
+use super::{
+    encoded,
+    lists::List,
+    table::{Cell, Column, Tone},
+};
+use crate::show;
+
+pub(super) const COLUMNS: &[Column] = &[
+    ("name", "Name"),
+    ("state", "State"),
+    ("every_minutes", "Every (minutes)"),
+    ("at", "At"),
+    ("on", "On"),
+    ("time_zone", "Time zone"),
+    ("keep", "Keep"),
+    ("next_at", "Next"),
+    ("volumes", "Volumes"),
+    ("failure", "Failure"),
+];
+
+pub(super) fn row(schedule: Schedule) -> Vec<Cell> {
+    let state = if schedule.failure.is_empty() { "ok" } else { "failing" };
+    let calendar = schedule.calendar.unwrap_or_default();
+    let mut volumes: Vec<String> = schedule.volumes.into_values().collect();
+    volumes.sort();
+    vec![
+        Cell::Link(schedule.name.clone(), format!("{}/{}", List::Schedules.path(), encoded(&schedule.name))),
+        Cell::State(state.to_owned(), Tone::of(state)),
+        Cell::Number(schedule.every_minutes.into()),
+        Cell::Text(calendar.at),
+        Cell::Text(calendar.on),
+        Cell::Text(calendar.time_zone),
+        Cell::Text(schedule.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
+        Cell::Time(show::now_ms() + schedule.next_in_ms),
+        Cell::Names(volumes),
+        Cell::Text(schedule.failure),
+    ]
+}

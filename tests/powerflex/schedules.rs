@@ -1,0 +1,44 @@
+//! One schedule through the console's HTTP API and the PowerFlex API.
+
+use serde_json::{Value, json};
+
+use crate::{
+    SMALL,
+    client::{Gateway, ok, text},
+};
+
+fn post(api: &Gateway, token: &str, action: &str, body: Value) -> Value {
+    api.send_to_console(token, action, Some(&body))
+}
+
+#[test]
+fn the_console_manages_schedules_and_the_gateway_keeps_their_calendars() {
+    let api = Gateway::start(SMALL);
+    let key = api.cluster.json("key create test --role operator -o json");
+    let token = text(&key["key"]);
+    let done = |action, body| {
+        let answer = post(&api, &token, action, body);
+        assert!(answer["done"].is_string(), "{action}: {answer}");
+    };
+    let wrong = json!({"schedule": "s", "every": "1d", "keep": "7", "time_zone": "Mars/Olympus"});
+    assert!(text(&post(&api, &token, "schedules/create", wrong)["error"]).contains("Mars/Olympus"));
+    done(
+        "schedules/create",
+        json!({"schedule": "s", "every": "1d", "keep": "7", "at": "2:30", "time_zone": "Asia/Tokyo"}),
+    );
+    done("schedules/assign", json!({"schedule": "s", "volume": "demo"}));
+    done("schedules/change", json!({"schedule": "s", "on": "sun"}));
+    let change = json!({"autoSnapshotCreationCadenceInMin": 60, "numOfRetainedSnapshotsPerLevel": [24, 7]});
+    ok(api.act("SnapshotPolicy", &api.ids("SnapshotPolicy")[0], "modifySnapshotPolicy", change));
+    let row = &api.send_to_console(&token, "schedules", None)[0];
+    let shown = ["every_minutes", "keep", "at", "on", "time_zone", "volumes", "state"].map(|key| &row[key]);
+    assert_eq!(json!(shown), json!([60, "24,7", "02:30", "sun", "Asia/Tokyo", "demo", "ok"]));
+    done("schedules/unassign", json!({"schedule": "s", "volume": "demo"}));
+    done("schedules/delete", json!({"schedule": "s", "again": "s"}));
+
+    for words in ["volume create db --size 8MiB", "snapshot create db@safe --protect 1d", "volume delete db --yes"] {
+        api.cluster.expect(0, words);
+    }
+    done("volumes/undelete", json!({"snapshot": "db@safe"}));
+    api.cluster.expect(0, "volume show db");
+}
