@@ -68,6 +68,7 @@ corrupt_copy() {
   "$root/scripts/corrupt_copy.py" "$1" "$(process_pid "$2")" "$cluster_dir/$2/device0"
 }
 corrupt_one_copy() { corrupt_copy "$1" sds2 || corrupt_copy "$1" sds3; }
+schedule_fails() { [[ $("$pflex" schedule show "$1") == *failing* ]]; }
 scrub_fails() { ! "$pflex" pool scrub default --wait; }
 
 telemetry_tools
@@ -137,6 +138,16 @@ fio --ioengine=nbd --uri="$(nbd_uri heap)" --bs=1m --output=/dev/null --name=fil
 raises
 "$pflex" volume unmap heap sdc1 >/dev/null
 "$pflex" volume delete heap --yes >/dev/null
+mended
+
+fault "a volume on a schedule has as many snapshots as it may" PflexScheduleFailing
+"$pflex" volume create crowded --size 8MiB >/dev/null
+for n in $(seq 126); do "$pflex" snapshot create "crowded@n$n" >/dev/null; done
+"$pflex" schedule create often --every 1m --keep 1 >/dev/null
+"$pflex" schedule assign often crowded >/dev/null
+wait_for 90 "the first tick" schedule_fails often
+raises
+"$pflex" schedule delete often --yes
 mended
 
 fault "two of three MDMs are killed" PflexNoLeader

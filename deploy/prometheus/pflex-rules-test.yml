@@ -10,6 +10,8 @@ tests:
       - { series: 'pflex_mdm_raft_leading{instance="mdm1"}', values: "1x60" }
       - { series: 'pflex_mdm_raft_leading{instance="mdm2"}', values: "0x60" }
       - { series: 'pflex_cluster_health', values: "0x60" }
+      - { series: 'pflex_cluster_schedule_count{pflex_state="ok"}', values: "2x60" }
+      - { series: 'pflex_cluster_schedule_count{pflex_state="failing"}', values: "0x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="active"}', values: "64x60" }
       # A server that is restarted: copies are missing for 20 minutes.
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="degraded"}', values: "0x9 43x20 0x30" }
@@ -45,6 +47,7 @@ tests:
       - { series: 'pflex_mdm_raft_leading{instance="mdm1"}', values: "0x60" }
       - { series: 'pflex_cluster_health', values: "2x60" }
       - { series: 'pflex_cluster_stall_count', values: "1x60" }
+      - { series: 'pflex_cluster_schedule_count{pflex_state="failing"}', values: "1x60" }
       - { series: 'pflex_cluster_device_count{pflex_state="slow"}', values: "1x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="degraded"}', values: "43x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="unavailable"}', values: "1x60" }
@@ -76,5 +79,6 @@ tests:
           - { labels: '{alertname="PflexPoolFilling"}', value: 1 }
           - { labels: '{alertname="PflexProcessDown"}', value: 1 }
           - { labels: '{alertname="PflexRequestsFail"}', value: 1 }
+          - { labels: '{alertname="PflexScheduleFailing"}', value: 1 }
           - { labels: '{alertname="PflexServerUnreached"}', value: 1 }
           - { labels: '{alertname="PflexWritesSlow"}', value: 1 }

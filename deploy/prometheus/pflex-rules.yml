@@ -43,6 +43,14 @@ groups:
           summary: "Pool {{ $labels.pflex_pool_name }} is {{ $value | humanizePercentage }} full; writes to new places fail when a disk is"
           runbook: docs/runbooks/PflexPoolFilling.md
 
+      - alert: PflexScheduleFailing
+        expr: max(pflex_cluster_schedule_count{pflex_state="failing"}) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} snapshot schedules cannot take their snapshots; `pflex status` names the cause"
+          runbook: docs/runbooks/PflexScheduleFailing.md
+
   - name: pflex-service
     rules:
       - alert: PflexNoLeader
