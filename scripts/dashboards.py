@@ -62,9 +62,8 @@ OVERVIEW = [
     graph("Groups left to copy", "short",
           "What rebuilds, drains and rebalances have still to do. `pflex rebuild list` has the time that is left.",
           ("max(pflex_cluster_job_left)", "groups")),
-    graph("Space used", "percentunit", "Data of each pool, as a share of what it has room for. At 100 % new writes fail.",
-          ("max by (pflex_pool_name) (pflex_pool_usage_bytes) / max by (pflex_pool_name) (pflex_pool_limit_bytes)",
-           "{{pflex_pool_name}}")),
+    graph("Space used", "percentunit", "How full the fullest disk of each pool is. At 100 % new writes fail.",
+          ("max by (pflex_pool_name) (pflex_pool_fullness_ratio)", "{{pflex_pool_name}}")),
 ]
 
 QUORUM = [

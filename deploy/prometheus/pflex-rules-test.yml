@@ -51,7 +51,8 @@ tests:
       - { series: 'pflex_cluster_device_count{pflex_state="slow"}', values: "1x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="degraded"}', values: "43x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="unavailable"}', values: "1x60" }
-      - { series: 'pflex_pool_usage_bytes{pflex_pool_name="p"}', values: "81x60" }
+      - { series: 'pflex_pool_fullness_ratio{pflex_pool_name="p"}', values: "0.81x60" }
+      - { series: 'pflex_pool_usage_bytes{pflex_pool_name="p"}', values: "50x60" }
       - { series: 'pflex_pool_limit_bytes{pflex_pool_name="p"}', values: "100x60" }
       - { series: 'pflex_sds_device_count{instance="sds1", pflex_state="refused"}', values: "1x60" }
       - { series: 'pflex_sds_chunk_unreadable{pflex_device_id="1"}', values: "1x60" }

@@ -35,8 +35,9 @@ groups:
           runbook: docs/runbooks/PflexCopiesDiffer.md
 
       - alert: PflexPoolFilling
+        # An MDM of release 0.3 reports no fullness.
         expr: >
-          sum by (pflex_pool_name) (pflex_pool_usage_bytes) / sum by (pflex_pool_name) (pflex_pool_limit_bytes) > 0.8
+          max by (pflex_pool_name) (pflex_pool_fullness_ratio or pflex_pool_usage_bytes / pflex_pool_limit_bytes) > 0.8
         for: 10m
         labels: { severity: warning }
         annotations:

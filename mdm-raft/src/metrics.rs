@@ -3,18 +3,13 @@
 //!
 //! Only the leader speaks of the cluster, so that sums over all members are true.
 
-use std::collections::BTreeMap;
-
 use pflex_common::telemetry::metrics::{Observer, Readings, observe};
-use pflex_proto::{
-    ids::SdsId,
-    pb::{ClusterStatus, ComponentKind},
-};
+use pflex_proto::pb::{ClusterStatus, ComponentKind};
 
 use crate::{
     api::Api,
     raft::RaftGroup,
-    state::{State, model::Pool},
+    state::{DeviceFacts, State},
 };
 
 pflex_common::instruments! {
@@ -67,11 +62,14 @@ pflex_common::instruments! {
     /// Placement groups by state: `active`, `degraded` (fewer copies than wanted), `unavailable`, or `unassigned` (without
     /// devices yet).
     POOL_GROUPS: UpDownCounter = "pflex.pool.group.count", "{group}", ["pflex.pool.name", "pflex.state"];
-    /// Bytes of volumes for which a pool takes writes: what its devices in service have, without the part that is kept spare,
-    /// all copies considered.
+    /// CAPACITY: what a pool holds with each copy in another fault domain, without the spare space.
     POOL_LIMIT: UpDownCounter = "pflex.pool.limit", "By", ["pflex.pool.name"];
-    /// Bytes that its volumes hold on devices in service. Told once all their servers have reported it to this leader.
+    /// USED: what one copy of its volumes and snapshots allocates. Absent until its devices have reported to this leader.
     POOL_USAGE: UpDownCounter = "pflex.pool.usage", "By", ["pflex.pool.name"];
+    /// LEFT: what can be written before the first of its devices is full.
+    POOL_AVAILABLE: UpDownCounter = "pflex.pool.available", "By", ["pflex.pool.name"];
+    /// How full its fullest device is, without the spare space. At 1, writes that need space wait and then fail.
+    POOL_FULLNESS: Gauge = "pflex.pool.fullness", "1", ["pflex.pool.name"];
     /// Sizes of its volumes, all together.
     POOL_PROVISIONED: UpDownCounter = "pflex.pool.provisioned", "By", ["pflex.pool.name"];
 
@@ -102,8 +100,8 @@ pub(crate) fn publish(api: Api) -> Observer {
         if leads {
             cluster(readings, &api.known_status());
             readings.put(&STALLS, [], whole(api.reports().stalls().len()));
-            let used = api.reports().used_bytes();
-            api.look(|state| rows(readings, state, &used));
+            let facts = api.device_facts();
+            api.look(|state| rows(readings, state, &facts));
         }
     })
 }
@@ -163,7 +161,7 @@ fn cluster(readings: &mut Readings<'_>, status: &ClusterStatus) {
 }
 
 /// What is counted from the rows of the state, some of it by pool.
-fn rows(readings: &mut Readings<'_>, state: &State, used: &BTreeMap<SdsId, u64>) {
+fn rows(readings: &mut Readings<'_>, state: &State, facts: &DeviceFacts) {
     let [mut well, mut slow, mut out] = [0_i64; 3];
     for device in state.all_devices() {
         match (device.alive, &device.slow) {
@@ -182,19 +180,17 @@ fn rows(readings: &mut Readings<'_>, state: &State, used: &BTreeMap<SdsId, u64>)
         readings.put(&POOL_GROUPS, [&pool.name, &"degraded"], i64::from(usage.degraded));
         readings.put(&POOL_GROUPS, [&pool.name, &"unavailable"], i64::from(usage.unavailable));
         readings.put(&POOL_GROUPS, [&pool.name, &"unassigned"], i64::from(usage.unassigned));
-        readings.put(&POOL_LIMIT, [&pool.name], whole(state.room_of(pool).get()));
-        if let Some(used) = used_in_service(state, pool, used) {
-            readings.put(&POOL_USAGE, [&pool.name], whole(used));
+        let space = state.pool_space(pool, facts);
+        readings.put(&POOL_LIMIT, [&pool.name], whole(space.capacity.get()));
+        if space.is_measured {
+            readings.put(&POOL_USAGE, [&pool.name], whole(space.used.get()));
+        }
+        if let Some(left) = space.left {
+            readings.put(&POOL_AVAILABLE, [&pool.name], whole(left.writable.get()));
+            readings.put(&POOL_FULLNESS, [&pool.name], f64::from(left.percent) / 100.0);
         }
         readings.put(&POOL_PROVISIONED, [&pool.name], whole(usage.provisioned.get()));
     }
-}
-
-fn used_in_service(state: &State, pool: &Pool, used: &BTreeMap<SdsId, u64>) -> Option<u64> {
-    let devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive);
-    let reported =
-        devices.map(|device| Some((device.sds, *used.get(&device.sds)?))).collect::<Option<BTreeMap<_, _>>>()?;
-    Some(state.used_of(pool, &reported))
 }
 
 fn whole(value: impl TryInto<i64>) -> i64 {

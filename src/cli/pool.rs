@@ -223,6 +223,7 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
         .column("provisioned_bytes", "PROVISIONED", Value::Bytes(row.provisioned_bytes))
         .column("used_bytes", "USED", Value::Bytes(row.used_bytes))
         .column("writable_bytes", "LEFT", row.writable_bytes.map(Value::Bytes))
+        .detail("full_percent", "FULL %", row.full_percent)
         .column("pgs", "PGS", pool.pg_count)
         .wide("pgs_active", "ACTIVE", row.pgs_active)
         .column("pgs_degraded", "DEGRADED", row.pgs_degraded)

@@ -183,10 +183,11 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
     line(
         "capacity",
         format!(
-            "{}, {} provisioned, {} used",
+            "{}, {} provisioned, {} used{}",
             format_size(status.capacity_bytes),
             format_size(status.provisioned_bytes),
-            format_size(status.used_bytes)
+            format_size(status.used_bytes),
+            status.writable_bytes.map(|left| format!(", {} left", format_size(left))).unwrap_or_default()
         ),
     );
     let whole = status.pgs.saturating_sub(status.pgs_degraded).saturating_sub(status.pgs_unavailable);

@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod allocation;
 mod backups;
+mod capacity;
 mod cases;
 mod dry_runs;
 mod input;

@@ -174,7 +174,10 @@ fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
     }
     until(cluster, "pool list", |pools| {
         let on_devices = used(&cluster.json("device stats -o json"));
-        (2 * used(pools)).abs_diff(on_devices) < BLOCK && on_devices >= 2 * in_trees
+        let lists = ["volume", "snapshot"].map(|noun| cluster.json(&format!("{noun} list -o json")));
+        let volumes = lists.iter().flat_map(|list| list.as_array().unwrap());
+        let allocated: u64 = volumes.map(|volume| number(volume, "allocated_bytes")).sum();
+        (2 * used(pools)).abs_diff(on_devices) < BLOCK && on_devices >= 2 * in_trees && allocated == used(pools)
     });
 }
 

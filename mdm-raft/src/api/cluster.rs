@@ -1,12 +1,9 @@
 //! How the cluster does, with reasons, and handing leadership over.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use pflex_proto::{
-    ids::{MdmId, SdsId},
+    ids::MdmId,
     pb::{
         self, AddNodeRequest, BackupRequest, ChangeMembersReply, ClusterMember, ClusterStatus, ClusterStatusRequest,
         EndRecoveryReply, EndRecoveryRequest, IdentifyRequest, Identity, Reason as HealthReason, RemoveNodeRequest,
@@ -22,7 +19,7 @@ use crate::{
     command::{Body, COMMAND_VERSION, proto},
     raft::group::{GroupStatus, MembershipError, Role, Standing},
     state::{
-        State,
+        DeviceFacts, State,
         model::{Fullness, JobState, Volume, VolumeData, clock_words},
     },
 };
@@ -37,12 +34,12 @@ const HAND_OVER: Duration = Duration::from_secs(3);
 #[tonic::async_trait]
 impl Cluster for Api {
     async fn status(&self, request: Request<ClusterStatusRequest>) -> Result<Response<ClusterStatus>, Status> {
-        let (used, heard) = (self.reports().used_bytes(), self.heard());
+        let (facts, heard) = (self.device_facts(), self.heard());
         let (revision, mut answer) = self
             .read(request.into_inner().stale, |state| ClusterStatus {
                 keys: self.key_states(state),
                 command_version_used: state.position().command_version_used,
-                ..totals(state, &used, &heard)
+                ..totals(state, &facts, &heard)
             })
             .await?;
         let group = self.group().status();
@@ -186,8 +183,8 @@ impl Api {
     /// How the cluster does, as far as this member can tell without asking anybody: the others are judged by when they
     /// answered it last, which only a leader knows.
     pub(crate) fn known_status(&self) -> ClusterStatus {
-        let (used, heard) = (self.reports().used_bytes(), self.heard());
-        let mut answer = self.look(|state| totals(state, &used, &heard));
+        let (facts, heard) = (self.device_facts(), self.heard());
+        let mut answer = self.look(|state| totals(state, &facts, &heard));
         for (id, silence) in self.group().silence_of_others() {
             let why = match silence {
                 Some(silence) if silence < MAX_SILENCE => continue,
@@ -310,7 +307,7 @@ fn verdict(reasons: &[HealthReason]) -> &'static str {
 }
 
 /// The part of the status that is in the state.
-fn totals(state: &State, used: &BTreeMap<SdsId, u64>, heard: &convert::Heard<'_>) -> ClusterStatus {
+fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> ClusterStatus {
     let mut answer = ClusterStatus { components: convert::components(state, heard), ..ClusterStatus::default() };
     if let Some(cluster) = state.cluster() {
         answer.cluster_generation = cluster.generation.get();
@@ -390,18 +387,15 @@ fn totals(state: &State, used: &BTreeMap<SdsId, u64>, heard: &convert::Heard<'_>
         answer.rebuild_groups_left += u64::from(job.groups_left);
         answer.rebuild_groups_done += job.groups_done;
     }
-    let rooms = heard.liveness.rooms();
     for pool in state.all_pools() {
         let usage = state.usage_of(pool);
         let object = format!("pool {}", pool.name);
-        answer.capacity_bytes += state.room_of(pool).get();
-        let left = state.room_left(pool, &rooms);
-        if let Some(left) = left {
-            *answer.writable_bytes.get_or_insert(0) += left.writable.get();
+        let space = state.pool_space(pool, facts);
+        answer.capacity_bytes += space.capacity.get();
+        if let Some(left) = space.left {
+            answer.writable_bytes = Some(answer.writable_bytes().saturating_add(left.writable.get()));
         }
-        // What devices say now, and where nobody has heard them what was last said.
-        let filling = left.map_or(pool.filling, |left| state.filling(pool, left));
-        answer.reasons.extend(filling.map(|filling| {
+        answer.reasons.extend(space.filling.map(|filling| {
             let why = filling.words();
             match filling.stage {
                 Fullness::Filling => notice(object.clone(), why),
@@ -410,7 +404,7 @@ fn totals(state: &State, used: &BTreeMap<SdsId, u64>, heard: &convert::Heard<'_>
             }
         }));
         answer.provisioned_bytes += usage.provisioned.get();
-        answer.used_bytes += state.used_of(pool, used);
+        answer.used_bytes = answer.used_bytes.saturating_add(space.used.get());
         answer.pgs += pool.pg_count;
         answer.pgs_degraded += usage.degraded;
         answer.pgs_unavailable += usage.unavailable;

@@ -183,6 +183,8 @@ pub(crate) fn volume<'a>(
         protected_until_log_ms: volume.protected.map_or(0, |protected| protected.until.get()),
         policy_id: volume.tick.map_or(0, |tick| tick.policy.0),
         policy_minute: volume.tick.map_or(0, |tick| tick.minute.0),
+        allocated_bytes: None,
+        reclaimable_bytes: None,
     }
 }
 

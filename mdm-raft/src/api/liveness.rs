@@ -261,8 +261,12 @@ fn parse(beat: Beat) -> Result<Heard, Status> {
             },
         },
         journal_groups: device.journal_groups,
-        room: (device.room_bytes > 0)
-            .then_some(Room { free: ByteCount(device.free_bytes), of: ByteCount(device.room_bytes) }),
+        room: (device.room_bytes > 0).then(|| Room {
+            free: ByteCount(device.free_bytes),
+            of: ByteCount(device.room_bytes),
+            // Release 0.3.0 does not report it; what it has in the spare space is missed then.
+            used: ByteCount(device.used_bytes.unwrap_or_else(|| device.room_bytes.saturating_sub(device.free_bytes))),
+        }),
         no_room: {
             let copies = device.no_room.iter().take(MAX_NO_ROOM_PER_DEVICE);
             copies.filter_map(|copy| Some((copy.pg.as_ref()?.into(), DeviceId(copy.device_id)))).collect()

@@ -52,7 +52,6 @@ mod witnesses;
 mod work;
 
 pub use context::{Api, Limits};
-pub use cuts::VolumeUsage;
 pub use map::MapFeed;
 use map::MapService;
 

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use super::{Api, convert, error};
 use crate::{
     command::{Answer, Body, proto},
-    state::State,
+    state::{Operation, State},
 };
 
 #[tonic::async_trait]
@@ -21,6 +21,11 @@ impl Relocation for Api {
         request: Request<pb::MoveVolumeRequest>,
     ) -> Result<Response<pb::MoveVolumeReply>, Status> {
         let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
+        let copied = self.look(|state| {
+            let trees = state.all_moves().map(|(_, moving)| moving.to_tree);
+            trees.map(|tree| (tree, copied_bytes(&self.servers().progress_of(state, tree)))).collect()
+        });
+        self.check_fit(Operation::Move { volume: &volume, pool: &pool, copied: &copied }).await?;
         match self.propose_once(request, Body::BeginMove(proto::BeginMove { volume, pool })).await? {
             (_, Answer::Created(tree)) => Ok(Response::new(pb::MoveVolumeReply { to_tree_id: tree.id })),
             _ => Err(error::odd_answer()),
@@ -60,7 +65,7 @@ impl Api {
                 to_tree_id: moving.to_tree.get(),
                 to_pool: pool_name(moving.to_pool),
                 round: moving.round,
-                copied_bytes: reports.iter().map(|report| report.copied_bytes).fold(0, u64::saturating_add),
+                copied_bytes: copied_bytes(&reports),
                 trouble: unserved
                     .or_else(|| reports.into_iter().map(|report| report.trouble).max())
                     .unwrap_or_default(),
@@ -72,4 +77,8 @@ impl Api {
             moving,
         })
     }
+}
+
+fn copied_bytes(reports: &[pb::MoveProgress]) -> u64 {
+    reports.iter().map(|report| report.copied_bytes).fold(0, u64::saturating_add)
 }

@@ -46,7 +46,9 @@ impl Snapshots for Api {
 
     async fn list(&self, request: Request<pb::SnapshotsRequest>) -> Reply<pb::SnapshotsReply> {
         let request = request.into_inner();
-        self.read(request.stale, |state| page(state, &request)).await?.1.map(Response::new)
+        let mut reply = self.read(request.stale, |state| page(state, &request)).await?.1?;
+        self.add_allocations(&mut reply.snapshots);
+        Ok(Response::new(reply))
     }
 
     async fn delete(&self, request: Request<pb::DeleteSnapshotsRequest>) -> Reply<pb::DeleteSnapshotsReply> {
@@ -98,9 +100,9 @@ impl Snapshots for Api {
     async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
         // Only the leader hears what the servers have counted.
         self.leading()?;
-        let name = request.into_inner().volume;
+        let (name, facts) = (request.into_inner().volume, self.device_facts());
         let usage = |state: &State| {
-            let usage = self.usage_of(state, state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?);
+            let usage = state.volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &facts);
             Some(pb::VolumeUsageReply {
                 complete: usage.complete,
                 written_bytes: usage.written_bytes,

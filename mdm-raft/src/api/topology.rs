@@ -1,9 +1,9 @@
 //! Fault sets, names, devices, maintenance, drains, and what a rebalance moves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use pflex_proto::{
-    ids::{DeviceId, FaultSetId, LogTime, PgId, SdsId},
+    ids::{DeviceId, FaultSetId, LogTime, PgId},
     pb::{self, topology_server::Topology},
     status::{self, Reason},
 };
@@ -14,7 +14,7 @@ use crate::{
     command::{Body, proto},
     placement::{self, Candidate, Copies, Plan},
     state::{
-        State,
+        DeviceFacts, Operation, State,
         model::{FaultSet, JobKind, Pool},
     },
 };
@@ -93,14 +93,13 @@ impl Topology for Api {
         request: Request<pb::PlanRebalanceRequest>,
     ) -> Result<Response<pb::PlanRebalanceReply>, Status> {
         let pb::PlanRebalanceRequest { stale, pool } = request.into_inner();
-        let used = self.reports().used_bytes();
+        let facts = self.device_facts();
         let (revision, inputs) = self
             .read(stale, |state| {
                 let row = state.pool_by_name(&pool).ok_or_else(|| error::not_found("pool", &pool))?;
-                // An average over reports that are not all there would be too small.
-                let known = state.all_devices().filter(|d| d.pool == Some(row.id)).all(|d| used.contains_key(&d.sds));
-                let bytes = state.used_of(row, &used) / u64::from(row.pg_count);
-                Ok::<_, Status>(Inputs { bytes_per_copy: known.then_some(bytes), ..Inputs::of(state, row) })
+                let space = state.pool_space(row, &facts);
+                let bytes_per_copy = space.is_measured.then(|| space.used.get() / u64::from(row.pg_count));
+                Ok::<_, Status>(Inputs { bytes_per_copy, ..Inputs::of(state, row) })
             })
             .await?;
         let inputs = inputs?;
@@ -149,8 +148,11 @@ impl Topology for Api {
 
     async fn drain(&self, request: Request<pb::DrainRequest>) -> Result<Response<pb::DrainReply>, Status> {
         let pb::DrainRequest { request, sds, device_id, cancel } = request.into_inner();
-        let heard = self.reports().used_bytes();
-        let used = self.look(|state| used_of_pools(state, &heard));
+        if !cancel {
+            self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(device_id) }).await?;
+        }
+        let facts = self.device_facts();
+        let used = self.look(|state| used_of_pools(state, &facts));
         let body = Body::Drain(proto::Drain { sds: sds.clone(), device_id, cancel, used });
         self.propose_once(request, body).await?;
         self.show_drain(Request::new(pb::ShowDrainRequest { stale: false, sds, device_id })).await
@@ -180,8 +182,11 @@ impl Topology for Api {
         request: Request<pb::MaintenanceRequest>,
     ) -> Result<Response<pb::MaintenanceReply>, Status> {
         let pb::MaintenanceRequest { request, sds, protected } = request.into_inner();
-        let heard = self.reports().used_bytes();
-        let used = if protected { self.look(|state| used_of_pools(state, &heard)) } else { Vec::new() };
+        if protected {
+            self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(0) }).await?;
+        }
+        let facts = self.device_facts();
+        let used = if protected { self.look(|state| used_of_pools(state, &facts)) } else { Vec::new() };
         let enter = proto::EnterMaintenance { name: sds.clone(), protected, used, prepared: false };
         self.propose_once(request, Body::EnterMaintenance(enter)).await?;
         Ok(Response::new(self.look(|state| maintenance_reply(state, &sds))))
@@ -240,17 +245,14 @@ impl Inputs {
     }
 }
 
-/// What the copies of each pool hold, where all its SDSs have said it.
-fn used_of_pools(state: &State, used: &BTreeMap<SdsId, u64>) -> Vec<proto::PoolUse> {
-    let known = |pool: &&Pool| {
-        let mut devices = state.all_devices().filter(|device| device.pool == Some(pool.id));
-        devices.all(|device| used.contains_key(&device.sds))
+/// What all copies of each pool hold, where its devices have reported. With it the command checks again, in the log's order.
+fn used_of_pools(state: &State, facts: &DeviceFacts) -> Vec<proto::PoolUse> {
+    let row = |pool: &Pool| {
+        let space = state.pool_space(pool, facts);
+        let bytes = space.used.get().saturating_mul(pool.copies.into());
+        space.is_measured.then_some(proto::PoolUse { pool_id: pool.id.get(), bytes })
     };
-    let row = |pool: &Pool| proto::PoolUse {
-        pool_id: pool.id.get(),
-        bytes: state.used_of(pool, used).saturating_mul(pool.copies.into()),
-    };
-    state.all_pools().filter(known).map(row).collect()
+    state.all_pools().filter_map(row).collect()
 }
 
 fn maintenance_reply(state: &State, name: &str) -> pb::MaintenanceReply {

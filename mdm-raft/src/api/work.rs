@@ -17,7 +17,7 @@ use crate::{
     command::{Body, proto},
     liveness::Resync,
     state::{
-        State,
+        Operation, State,
         model::{Job, JobKind, Volume},
     },
 };
@@ -61,6 +61,9 @@ impl Work for Api {
             request.into_inner();
         let mode =
             mode.map(RebuildMode::try_from).transpose().map_err(|bad| Status::invalid_argument(bad.to_string()))?;
+        if let Some(percent) = spare_percent {
+            self.check_fit(Operation::SetSpare { pool: &pool, percent }).await?;
+        }
         let set = proto::SetRebuildPolicy {
             pool: pool.clone(),
             mode: mode.map(RebuildMode::number),

@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_proto::ids::{DeviceId, Incarnation, KeyId, ProcessId, Revision, SdsId};
+use pflex_proto::{
+    ids::{DeviceId, Incarnation, KeyId, ProcessId, Revision, SdsId},
+    pb::DeviceCensus,
+};
 use tokio::sync::watch;
 
 use super::{
@@ -18,7 +21,7 @@ use super::{
     tracker::{Findings, Heard, Known, Lives, Thresholds, Tracker},
 };
 use crate::state::{
-    Room, State,
+    DeviceFacts, State,
     model::{DeviceFaults, Settings},
 };
 
@@ -32,6 +35,8 @@ pub struct Liveness(Arc<Inner>);
 
 struct Inner {
     tracker: Mutex<Tracker>,
+    /// The last usage count of each device. Not cleared by a reset, which may come after a server has sent its count.
+    counts: Mutex<BTreeMap<DeviceId, Arc<DeviceCensus>>>,
     next_stream: AtomicU64,
     /// Changes with every beat: somebody may have confirmed a revision.
     beats: watch::Sender<u64>,
@@ -39,7 +44,12 @@ struct Inner {
 
 impl Default for Liveness {
     fn default() -> Self {
-        Self(Arc::new(Inner { tracker: Mutex::default(), next_stream: AtomicU64::new(1), beats: watch::channel(0).0 }))
+        Self(Arc::new(Inner {
+            tracker: Mutex::default(),
+            counts: Mutex::default(),
+            next_stream: AtomicU64::new(1),
+            beats: watch::channel(0).0,
+        }))
     }
 }
 
@@ -103,9 +113,21 @@ impl Liveness {
         self.tracker().no_room(Instant::now())
     }
 
-    /// See [`Tracker::rooms`].
-    pub(crate) fn rooms(&self) -> BTreeMap<DeviceId, Room> {
-        self.tracker().rooms(Instant::now())
+    /// The inputs of the capacity model.
+    pub(crate) fn device_facts(&self) -> DeviceFacts {
+        let rooms = self.tracker().rooms(Instant::now());
+        DeviceFacts { rooms, counts: self.counts().clone() }
+    }
+
+    /// Keeps the usage count of a device, if it comes from the device's own server.
+    pub(crate) fn note_count(&self, state: &State, sds: SdsId, count: DeviceCensus) {
+        let id = DeviceId(count.device_id);
+        if state.device(id).is_some_and(|device| device.sds == sds) {
+            let mut counts = self.counts();
+            if counts.insert(id, Arc::new(count)).is_none() && counts.len() > state.all_devices().len() {
+                counts.retain(|id, _| state.device(*id).is_some());
+            }
+        }
     }
 
     /// See [`Tracker::journals`].
@@ -141,6 +163,10 @@ impl Liveness {
 
     pub(crate) fn findings(&self, known: &[Known], thresholds: &Thresholds, second_look: bool) -> Findings {
         self.tracker().findings(Instant::now(), known, thresholds, second_look)
+    }
+
+    fn counts(&self) -> MutexGuard<'_, BTreeMap<DeviceId, Arc<DeviceCensus>>> {
+        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn tracker(&self) -> MutexGuard<'_, Tracker> {

@@ -9,15 +9,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_proto::ids::{ProcessId, SdcId, SdsId};
+use pflex_proto::ids::{ProcessId, SdcId};
 
 use super::{Condition, Stall, clocks::ClockSamples};
 use crate::state::model::{Component, Kind, Status, Unreached};
 
 /// Metrics kept of one report; components send a dozen.
 pub(crate) const MAX_METRICS: usize = 256;
-/// Metric by which an SDS says how many bytes of its devices are used.
-const USED_BYTES: &str = "pflex.sds.used";
 
 /// How a component is by its reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -228,14 +226,6 @@ impl Reports {
         board.0.get(&component).filter(|report| report.heard).map(|report| report.silence(Instant::now()))
     }
 
-    /// Bytes used on all devices of each SDS, as it reported last.
-    pub(crate) fn used_bytes(&self) -> BTreeMap<SdsId, u64> {
-        let board = self.board();
-        let sds = board.0.iter().filter(|(component, _)| component.kind == Kind::Sds);
-        sds.filter_map(|(component, report)| Some((SdsId(component.id), *report.metrics.get(USED_BYTES)? as u64)))
-            .collect()
-    }
-
     /// Each metric summed over all components, in whole numbers.
     pub(crate) fn sums(&self) -> BTreeMap<String, u64> {
         let mut sums: BTreeMap<String, f64> = BTreeMap::new();
@@ -339,14 +329,14 @@ mod tests {
     }
 
     #[test]
-    fn used_bytes_are_read_from_metrics_and_strangers_are_forgotten() {
+    fn metrics_are_summed_and_unregistered_components_are_forgotten() {
+        const USED_BYTES: &str = "pflex.sds.used";
         let reports = Reports::default();
         let sds = Component { kind: Kind::Sds, id: 1 };
         reports.note(sds, [(USED_BYTES.to_owned(), 4096.0), ("load".to_owned(), 0.5)].into(), None);
         reports.note(Component { kind: Kind::Sdc, id: 1 }, [(USED_BYTES.to_owned(), 1.0)].into(), None);
-        assert_eq!(reports.used_bytes(), [(SdsId(1), 4096)].into());
         assert_eq!(reports.sums(), [(USED_BYTES.to_owned(), 4097), ("load".to_owned(), 0)].into());
         assert!(reports.look(&[], PATIENCE).is_empty());
-        assert!(reports.used_bytes().is_empty());
+        assert!(reports.sums().is_empty());
     }
 }

@@ -12,6 +12,7 @@
 mod access;
 mod activation;
 mod apply;
+mod capacity;
 mod check;
 mod cuts;
 mod entities;
@@ -43,8 +44,8 @@ use pflex_proto::ids::{LogTime, Revision};
 
 pub use access::{BearerFlaw, Known};
 pub use apply::Obstacle;
+pub use capacity::{Allocation, DeviceFacts, DoesNotFit, Operation, PoolRoom, PoolSpace, Room, VolumeUsage};
 pub use event::{MapChange, MapEvent, ObjectRef};
-pub use filling::{PoolRoom, Room};
 pub use homes::{Hold, Outlook, Places};
 pub use joining::{JoinFlaw, Joiner};
 pub use moving::Stuck;

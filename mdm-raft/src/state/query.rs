@@ -31,8 +31,9 @@ pub enum PgState {
 /// What a pool has and holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PoolUsage {
-    /// Bytes of its devices divided by its copies.
-    pub capacity: ByteCount,
+    /// Bytes of its devices divided by its copies. Only the over-commit limit uses this, and every release must compute that
+    /// alike. CAPACITY is in [`State::pool_space`].
+    capacity: ByteCount,
     /// Sum of its volumes' sizes.
     pub provisioned: ByteCount,
     /// Groups with every copy in sync.
@@ -343,32 +344,6 @@ impl State {
         }
         usage.unassigned = pool.pg_count - (usage.active + usage.degraded + usage.unavailable);
         usage
-    }
-
-    /// Bytes of volumes that a pool holds, as its SDSs reported last. An SDS reports the sum of its devices; where they are
-    /// in several pools, each gets a share by capacity. One that is lost, or has just come back, has said nothing: what the
-    /// others hold then stands for all, by the copies that they have.
-    pub(crate) fn used_of(&self, pool: &Pool, used: &BTreeMap<SdsId, u64>) -> u64 {
-        let raw: u128 = used
-            .iter()
-            .map(|(sds, used)| {
-                let capacity = |device: &Device| u128::from(device.capacity.get());
-                let all: u128 = self.devices_of(*sds).map(capacity).sum();
-                let here: u128 =
-                    self.devices_of(*sds).filter(|device| device.pool == Some(pool.id)).map(capacity).sum();
-                u128::from(*used) * here / all.max(1)
-            })
-            .sum();
-        let reports = |device: &Device| used.contains_key(&device.sds);
-        let mut devices = self.all_devices().filter(|device| device.pool == Some(pool.id));
-        if devices.all(reports) {
-            return u64::try_from(raw / u128::from(pool.copies)).unwrap_or(u64::MAX);
-        }
-        let members = self.pgs_of(pool.id).flat_map(|pg| &pg.config.in_sync);
-        let counted = members.filter(|member| used.contains_key(&member.sds)).count() as u128;
-        // Copies that are still being filled say nothing of the others.
-        let held = (raw * u128::from(pool.pg_count)).checked_div(counted).unwrap_or(raw / u128::from(pool.copies));
-        u64::try_from(held).unwrap_or(u64::MAX)
     }
 
     /// The newest events after a revision, oldest first.

@@ -1,23 +1,21 @@
 //! Pools of which something new is to be said about their room, or about copies that find none.
 
-use std::collections::BTreeMap;
-
-use pflex_proto::ids::{DeviceId, LogTime};
+use pflex_proto::ids::LogTime;
 
 use crate::{
     command::{Body, proto},
     raft::RaftGroup,
     state::{
-        Room, State,
+        DeviceFacts, State,
         limits::MAX_BATCH,
         model::{Filling, NoPlace, Pool},
     },
 };
 
 /// Pools that came to another stage, and pools whose missing copies found a place or none.
-pub(super) fn transitions(group: &RaftGroup, rooms: &BTreeMap<DeviceId, Room>) -> Option<Body> {
+pub(super) fn transitions(group: &RaftGroup, facts: &DeviceFacts) -> Option<Body> {
     let now = group.log_time();
-    let (mut pools, mut places) = group.read_stale(|state| (changes(state, rooms), no_places(state, now))).1;
+    let (mut pools, mut places) = group.read_stale(|state| (changes(state, facts), no_places(state, now))).1;
     pools.truncate(MAX_BATCH);
     places.truncate(MAX_BATCH);
     (!pools.is_empty() || !places.is_empty()).then_some(Body::JudgeRoom(proto::JudgeRoom { pools, places }))
@@ -39,9 +37,9 @@ pub(crate) fn no_places(state: &State, now: LogTime) -> Vec<proto::PoolPlaces> {
 }
 
 /// A pool whose devices are all silent is left as it was.
-fn changes(state: &State, rooms: &BTreeMap<DeviceId, Room>) -> Vec<proto::PoolRoom> {
+fn changes(state: &State, facts: &DeviceFacts) -> Vec<proto::PoolRoom> {
     let differs = |pool: &Pool| {
-        let now = state.filling(pool, state.room_left(pool, rooms)?);
+        let now = state.pool_space(pool, facts).filling;
         let stage = |filling: Option<Filling>| filling.map(|filling| filling.stage);
         (stage(now) != stage(pool.filling)).then(|| proto::PoolRoom {
             pool_id: pool.id.get(),

@@ -115,7 +115,7 @@ pub(super) fn sample(group: &RaftGroup, reports: &Reports, liveness: &Liveness) 
         let every = state.settings().get(Setting::HealthSample);
         let last = state.metrics_newest_first().next().map_or(0, |sample| sample.at.get());
         let due = every > 0 && (last == 0 || now.saturating_sub(last) >= every.max(LEAST_SAMPLE_MS));
-        (due, if due { sums(state, reports) } else { BTreeMap::new() })
+        (due, if due { sums(state, liveness) } else { BTreeMap::new() })
     });
     if !due {
         return None;
@@ -141,15 +141,15 @@ pub(super) fn sample(group: &RaftGroup, reports: &Reports, liveness: &Liveness) 
 }
 
 /// What the state says of the cluster as a whole.
-fn sums(state: &State, reports: &Reports) -> BTreeMap<String, u64> {
+fn sums(state: &State, liveness: &Liveness) -> BTreeMap<String, u64> {
     let mut sums: BTreeMap<String, u64> = BTreeMap::new();
     let mut add = |name: &str, value: u64| *sums.entry(name.to_owned()).or_default() += value;
-    let used = reports.used_bytes();
+    let facts = liveness.device_facts();
     for pool in state.all_pools() {
-        let usage = state.usage_of(pool);
-        add("cluster.capacity_bytes", state.room_of(pool).get());
+        let (usage, space) = (state.usage_of(pool), state.pool_space(pool, &facts));
+        add("cluster.capacity_bytes", space.capacity.get());
         add("cluster.provisioned_bytes", usage.provisioned.get());
-        add("cluster.used_bytes", state.used_of(pool, &used));
+        add("cluster.used_bytes", space.used.get());
         add("cluster.pgs", pool.pg_count.into());
         add("cluster.pgs_degraded", usage.degraded.into());
         add("cluster.pgs_unavailable", usage.unavailable.into());

@@ -114,7 +114,7 @@ impl Worker {
                     health::transitions(&self.group, &self.reports),
                     health::clocks(&self.group, &self.reports),
                     reach::transitions(&self.group, &self.reports),
-                    filling::transitions(&self.group, &self.liveness.rooms()),
+                    filling::transitions(&self.group, &self.liveness.device_facts()),
                     health::sample(&self.group, &self.reports, &self.liveness),
                 ];
                 self.propose_all(health.into_iter().flatten().collect()).await;

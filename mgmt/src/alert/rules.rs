@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use pflex_proto::pb::{PoolRow, Reason, SdcRow, SdsRow};
+use pflex_proto::pb::{PoolFullness, PoolRow, Reason, SdcRow, SdsRow};
 
 use super::{Finding, Severity};
 use crate::{
@@ -61,7 +61,7 @@ rules! {
     Reason = "cluster-reason",
 }
 
-/// Percent of a pool's capacity.
+/// Percent of a pool's capacity, for an MDM of release 0.3.0. Later ones report the stage.
 const FULL_WARNING: u64 = 80;
 const FULL_CRITICAL: u64 = 90;
 /// An alert that is open stays so until this much below its threshold: one write more or less is no news.
@@ -207,18 +207,26 @@ fn copies(reading: &Reading, row: &PoolRow) -> Option<Finding> {
 fn room(row: &PoolRow, was_open: impl Fn(Rule, &str) -> bool) -> Option<Finding> {
     let pool = row.pool.as_ref()?;
     let object = format!("pool {}", pool.name);
-    if row.writable_bytes == Some(0) && row.capacity_bytes > 0 {
-        let text = "a device of it is full: writes to new places are refused; add disks or delete volumes";
-        return Some(finding(Rule::NoRoom, object, Severity::Critical, text));
-    }
-    let full = percent(row.used_bytes, row.capacity_bytes);
-    let slack = if was_open(Rule::Capacity, &object) { FULL_SLACK } else { 0 };
-    let severity = match full + slack {
-        FULL_CRITICAL.. => Severity::Critical,
-        FULL_WARNING.. => Severity::Warning,
-        _ => return None,
+    let full = row.full_percent.map_or_else(|| percent(row.used_bytes, row.capacity_bytes), u64::from);
+    let stage = match row.fullness() {
+        PoolFullness::Unspecified if row.writable_bytes == Some(0) && row.capacity_bytes > 0 => PoolFullness::Full,
+        PoolFullness::Unspecified => match full + if was_open(Rule::Capacity, &object) { FULL_SLACK } else { 0 } {
+            FULL_CRITICAL.. => PoolFullness::NearlyFull,
+            FULL_WARNING.. => PoolFullness::Filling,
+            _ => PoolFullness::Ok,
+        },
+        stage => stage,
     };
-    Some(finding(Rule::Capacity, object, severity, format!("{full} % of it are used; add disks or delete volumes")))
+    let severity = match stage {
+        PoolFullness::Unspecified | PoolFullness::Ok => return None,
+        PoolFullness::Filling => Severity::Warning,
+        PoolFullness::NearlyFull => Severity::Critical,
+        PoolFullness::Full => {
+            let text = "a device of it is full: writes to new places are refused; add disks or delete volumes";
+            return Some(finding(Rule::NoRoom, object, Severity::Critical, text));
+        }
+    };
+    Some(finding(Rule::Capacity, object, severity, format!("it is {full} % full; add disks or delete volumes")))
 }
 
 fn scrub(row: &PoolRow) -> Option<Finding> {
@@ -335,6 +343,19 @@ mod tests {
         assert_eq!(findings(&with_pool(pool(77)), |_, _| true).len(), 0);
         let full = PoolRow { writable_bytes: Some(0), ..pool(95) };
         assert_eq!(found(&with_pool(full)), [(Rule::NoRoom, Severity::Critical)]);
+    }
+
+    #[test]
+    fn the_capacity_alert_follows_the_stage_that_the_cluster_reports() {
+        let with = |used, full, stage: PoolFullness| {
+            with_pool(PoolRow { full_percent: Some(full), fullness: stage.into(), ..pool(used) })
+        };
+        let one_device_is_nearly_full = with(50, 94, PoolFullness::NearlyFull);
+        assert_eq!(found(&one_device_is_nearly_full), [(Rule::Capacity, Severity::Critical)]);
+        assert!(findings(&one_device_is_nearly_full, |_, _| false)[0].text.contains("94 % full"));
+        assert_eq!(found(&with(60, 60, PoolFullness::Filling)), [(Rule::Capacity, Severity::Warning)]);
+        assert_eq!(found(&with(85, 85, PoolFullness::Ok)), [], "the operator has raised the threshold");
+        assert_eq!(found(&with(50, 100, PoolFullness::Full)), [(Rule::NoRoom, Severity::Critical)]);
     }
 
     #[test]

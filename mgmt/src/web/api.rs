@@ -83,6 +83,7 @@ pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
         "revision": status.revision,
         "capacity_bytes": status.capacity_bytes,
         "used_bytes": status.used_bytes,
+        "writable_bytes": status.writable_bytes,
         "provisioned_bytes": status.provisioned_bytes,
         "open_alerts": view.alerts.len(),
         "read_at": show::time(view.read_at_ms),

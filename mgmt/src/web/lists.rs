@@ -197,6 +197,8 @@ impl List {
                 ("pool", "Pool"),
                 ("mapped_to", "Mapped to"),
                 ("created_at", "Created"),
+                ("allocated_bytes", "Allocated"),
+                ("reclaimable_bytes", "Deleting frees"),
             ],
             Self::Pools => &[
                 ("name", "Name"),
@@ -205,6 +207,8 @@ impl List {
                 ("provisioned_bytes", "Provisioned"),
                 ("copies", "Copies"),
                 ("placement_groups", "Groups"),
+                ("capacity_bytes", "Capacity"),
+                ("writable_bytes", "Left"),
             ],
             Self::Servers => &[
                 ("name", "Name"),

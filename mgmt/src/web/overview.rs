@@ -111,7 +111,8 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
     let servers = reading.servers.iter().filter(|row| server_state(row) == "ACTIVE").count();
     let devices = || reading.servers.iter().flat_map(|row| &row.devices);
     let clients = reading.clients.iter().filter(|row| row.status == "ACTIVE").count();
-    let full_in = full_in_s(trend, status.capacity_bytes as f64);
+    let full_at = status.writable_bytes.map_or(status.capacity_bytes, |left| status.used_bytes.saturating_add(left));
+    let full_in = full_in_s(trend, full_at as f64);
     html! {
         dl.facts {
             div {
@@ -127,6 +128,7 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
                 dd { (bar(status.used_bytes, status.capacity_bytes)) " " (show::percent(status.used_bytes, status.capacity_bytes)) " % used" }
                 dd.hint {
                     (show::size(status.used_bytes)) " of " (show::size(status.capacity_bytes)) ", without the reserve for lost disks"
+                    @if let Some(left) = status.writable_bytes { "; " (show::size(left)) " left" }
                     @if let Some(seconds) = full_in { "; full in " (show::duration(seconds * 1_000)) " if it goes on so" }
                 }
             }

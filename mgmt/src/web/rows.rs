@@ -20,6 +20,10 @@ fn state(word: &str) -> Cell {
     Cell::State(word.to_owned(), Tone::of(word))
 }
 
+fn bytes_if_known(bytes: Option<u64>) -> Cell {
+    bytes.map_or_else(|| Cell::Text(String::new()), Cell::Bytes)
+}
+
 /// A link to the page of something that people named.
 fn link(list: List, name: &str) -> Cell {
     Cell::Link(name.to_owned(), format!("{}/{}", list.path(), super::encoded(name)))
@@ -64,6 +68,8 @@ pub(super) fn of_volume(volume: &Volume, clients: &HashMap<u32, &str>, known: &R
         pool_name(volume.pool_id, known),
         Cell::Names(mapped.collect()),
         Cell::Time(volume.created_at_ms),
+        bytes_if_known(volume.allocated_bytes),
+        bytes_if_known(volume.reclaimable_bytes),
     ]
 }
 
@@ -96,6 +102,8 @@ pub(super) fn of_pool(row: &PoolRow) -> Option<Vec<Cell>> {
         Cell::Bytes(row.provisioned_bytes),
         Cell::Number(pool.copies.into()),
         Cell::Number(pool.pg_count.into()),
+        Cell::Bytes(row.capacity_bytes),
+        bytes_if_known(row.writable_bytes),
     ])
 }
 
@@ -171,7 +179,7 @@ pub(super) fn of_job(job: &RebuildRow) -> Vec<Cell> {
         state(&job.state),
         Cell::Number(job.groups_done),
         Cell::Number(job.groups_left),
-        job.bytes_per_second.map_or_else(|| Cell::Text(String::new()), Cell::Bytes),
+        bytes_if_known(job.bytes_per_second),
         Cell::Duration(job.eta_ms),
         Cell::Time(job.opened_at_ms),
         Cell::Text(if waits.is_empty() { job.why.clone() } else { format!("waits for {waits}") }),

@@ -18,11 +18,12 @@ pub(super) fn table(snapshots: Vec<Volume>) -> Markup {
         h2 { "Snapshots" }
         @if snapshots.is_empty() { p.hint { "There are none." } } @else {
             div.scroll tabindex="0" role="region" aria-label="Snapshots" { table {
-                thead { tr { @for title in ["Name", "Taken", "Size", "Access"] { th scope="col" { (title) } } } }
+                thead { tr { @for title in ["Name", "Taken", "Size", "Deleting frees", "Access"] { th scope="col" { (title) } } } }
                 tbody { @for snapshot in &snapshots { tr {
                     td { (link(List::Volumes, &snapshot.name)) }
                     td { (rfc3339(snapshot.created_at_ms)) }
                     td { (show::size(snapshot.size_bytes)) }
+                    td { (snapshot.reclaimable_bytes.map(show::size).unwrap_or_default()) }
                     td {
                         @if snapshot.frozen { "read only" } @else { "writable" }
                         @if snapshot.protected_until_ms != 0 { ", protected until " (rfc3339(snapshot.protected_until_ms)) }

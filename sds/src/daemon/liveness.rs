@@ -278,6 +278,7 @@ fn device_beat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         journal_groups: device.counters.durable_groups.load(Ordering::Relaxed),
         free_bytes: device.counters.free_bytes.load(Ordering::Relaxed),
         room_bytes: device.counters.room_bytes.load(Ordering::Relaxed),
+        used_bytes: Some(device.counters.used_bytes.load(Ordering::Relaxed)),
         unreadable_chunks: device.counters.unreadable_chunks.load(Ordering::Relaxed),
         no_room: {
             let copy = |(pg, device): (PgId, DeviceId)| CopyWithoutRoom { pg: Some(pg.into()), device_id: device.0 };

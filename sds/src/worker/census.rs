@@ -1,7 +1,8 @@
-//! Counts what each volume sees and what each tree holds, a slice of the places with each tick.
+//! Counts what each volume sees and allocates, what each tree holds and how large each replica is, a slice of the places with
+//! each tick.
 //!
-//! A device counts the groups that it leads, so the leader's sum is that of one copy. The figures are computed from the
-//! places each time and never kept as counters, which could drift. An idle device counts nothing.
+//! For volumes and trees a device counts the groups that it leads, so the leader's sum is that of one copy. The figures are
+//! computed from the places each time and never kept as counters, which could drift. An idle device counts nothing.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -11,8 +12,9 @@ use std::{
 
 use pflex_common::map::ClusterMap;
 use pflex_proto::{
-    ids::{ChunkId, PgId, Revision, VolumeId, VtreeId},
-    pb::DeviceCensus,
+    geometry::pg_of,
+    ids::{ChunkId, PgId, PoolId, Revision, VolumeId, VtreeId},
+    pb::{DeviceCensus, VolumeCensus},
 };
 
 use super::worker::Worker;
@@ -36,12 +38,16 @@ pub(super) struct Census {
 #[derive(Debug)]
 struct Count {
     map: Arc<ClusterMap>,
+    /// The device's pool.
+    pool: Option<PoolId>,
     led: HashSet<PgId>,
     next: Bound<ChunkId>,
     /// The volumes of each tree with layers that is still to come.
     volumes: HashMap<VtreeId, Vec<VolumeId>>,
-    /// Those of the tree that it is at.
-    viewers: Vec<(VolumeId, Viewer)>,
+    /// The tree that it is at; its volumes, the oldest first; and a viewer for each.
+    tree: Option<VtreeId>,
+    viewed: Vec<VolumeId>,
+    viewers: Vec<Viewer>,
     found: DeviceCensus,
 }
 
@@ -58,7 +64,7 @@ impl Worker {
             }
             work += count.add(place);
         }
-        count.end_tree();
+        count.finish();
         for (tree, _) in count.found.trees.iter().filter(|(_, tree)| tree.unmerged_chunks > 0) {
             self.merging.sweep_again(VtreeId(*tree));
         }
@@ -85,41 +91,78 @@ impl Worker {
             volumes.entry(volume.vtree).or_default().push(volume.id);
         }
         let led: HashSet<PgId> = self.led_groups().collect();
-        let found = DeviceCensus { revision: map.revision.0, pgs: led.len() as u32, ..DeviceCensus::default() };
-        Some(Count { map, led, next: Bound::Unbounded, volumes, viewers: Vec::new(), found })
+        let pool = map.devices.get(&self.own.device).and_then(|device| map.pools.get(&device.pool?));
+        let in_sync = map.pgs.values().filter(|config| config.member(self.own.device).is_some());
+        let found = DeviceCensus {
+            revision: map.revision.0,
+            pgs: led.len() as u32,
+            pool_pg_count: pool.map_or(0, |pool| pool.pg_count),
+            replica_blocks: in_sync.map(|config| (config.pg.index.0, 0)).collect(),
+            ..DeviceCensus::default()
+        };
+        let (pool, next) = (pool.map(|pool| pool.id), Bound::Unbounded);
+        Some(Count { map, pool, led, next, volumes, tree: None, viewed: Vec::new(), viewers: Vec::new(), found })
     }
 }
 
 impl Count {
     /// Returns how much work it was.
     fn add(&mut self, place: Place<'_>) -> usize {
+        self.add_to_replica(place);
         let (id, is_led) = (place.id.vtree, self.led.contains(&place.pg));
         let Some(tree) = self.map.trees.get(&id).cloned() else {
             // A tree without layers has one volume, of the same number, unless that has left it.
             if is_led && self.map.volumes.get(&VolumeId(id.0)).is_some_and(|volume| volume.vtree == id) {
                 *self.found.volumes.entry(id.0).or_default() += place.blocks();
+                let space = self.found.allocations.entry(id.0).or_default();
+                *space = unshared(space.allocated_blocks + place.allocated_blocks());
             }
             return 1;
         };
-        if let Some(volumes) = self.volumes.remove(&id) {
+        if self.tree != Some(id) {
             self.end_tree();
-            for volume in volumes.iter().filter_map(|id| self.map.volumes.get(id)) {
-                let view = tree.layers.view(volume.layers.head);
-                self.viewers.push((volume.id, Viewer { view, frozen: volume.layers.frozen, blocks: 0 }));
-            }
+            self.tree = Some(id);
+            let mut volumes = self.volumes.remove(&id).unwrap_or_default();
+            volumes.sort_unstable();
+            let layers = volumes.iter().filter_map(|id| self.map.volumes.get(id)).map(|volume| &volume.layers);
+            let heads: Vec<_> = layers.map(|layers| (layers.head, layers.frozen)).collect();
+            (self.viewed, self.viewers) = (volumes, Viewer::all(&tree.layers, &heads));
         }
         let found = self.found.trees.entry(id.0).or_default();
         found.unmerged_chunks += u64::from(place.is_unmerged(&tree.layers));
         if is_led {
             found.blocks += place.blocks();
-            found.snapshot_blocks += place.count(self.viewers.iter_mut().map(|(_, viewer)| viewer));
+            found.snapshot_blocks += place.count(&tree.layers, &mut self.viewers);
         }
         // Some 32 pairs of a layer and a volume take as long as a place without layers.
         1 + usize::from(is_led) * place.layers().count() * self.viewers.len() / 32
     }
 
-    fn end_tree(&mut self) {
-        let with_data = self.viewers.drain(..).filter(|(_, viewer)| viewer.blocks > 0);
-        self.found.volumes.extend(with_data.map(|(id, viewer)| (id.0, viewer.blocks)));
+    /// Goes by the hash, because a place names its old placement group for a while after a PG split.
+    fn add_to_replica(&mut self, place: Place<'_>) {
+        let is_own = Some(place.pg.pool) == self.pool;
+        let index = is_own.then(|| pg_of(place.id.vtree, place.id.index, self.found.pool_pg_count).0);
+        let replica = index.and_then(|index| self.found.replica_blocks.get_mut(&index));
+        *replica.unwrap_or(&mut self.found.other_blocks) += place.allocated_blocks();
     }
+
+    fn end_tree(&mut self) {
+        for (id, viewer) in self.viewed.drain(..).zip(self.viewers.drain(..)) {
+            if viewer.blocks > 0 || viewer.space != VolumeCensus::default() {
+                self.found.volumes.insert(id.0, viewer.blocks);
+                self.found.allocations.insert(id.0, viewer.space);
+            }
+        }
+    }
+
+    fn finish(&mut self) {
+        self.end_tree();
+        let DeviceCensus { volumes, allocations, .. } = &mut self.found;
+        allocations.retain(|id, space| volumes.get(id).is_none_or(|written| *space != unshared(*written)));
+    }
+}
+
+/// The space of a volume that shares nothing.
+const fn unshared(blocks: u64) -> VolumeCensus {
+    VolumeCensus { allocated_blocks: blocks, reclaimable_blocks: blocks, standalone_blocks: blocks }
 }

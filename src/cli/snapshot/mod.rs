@@ -131,11 +131,15 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 let fresh = view.freshness();
                 let SnapshotsReply { snapshots, levels, .. } =
                     pages(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
-                let with_level = |(record, snapshot): (Record, &Volume)| {
-                    record.wide("level", "LEVEL", levels.get(&snapshot.id).map(|level| level + 1))
+                let with_details = |(record, snapshot): (Record, &Volume)| {
+                    space::allocation(record, snapshot).wide(
+                        "level",
+                        "LEVEL",
+                        levels.get(&snapshot.id).map(|level| level + 1),
+                    )
                 };
                 let records = records(&session, fresh, &snapshots).await;
-                Ok(Document::List("snapshots", records.into_iter().zip(&snapshots).map(with_level).collect()))
+                Ok(Document::List("snapshots", records.into_iter().zip(&snapshots).map(with_details).collect()))
             })
             .await
         }

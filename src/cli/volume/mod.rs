@@ -271,7 +271,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
                 reply.volumes.retain(|volume| volume.snapshot_of == 0);
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
-                Ok(Document::List("volumes", reply.volumes.iter().map(|volume| names.record(volume)).collect()))
+                let records = reply.volumes.iter().map(|volume| space::allocation(names.record(volume), volume));
+                Ok(Document::List("volumes", records.collect()))
             })
             .await
         }

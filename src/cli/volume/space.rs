@@ -1,4 +1,4 @@
-//! The space that a volume takes, for `volume show` and `snapshot show`.
+//! The space that a volume takes, for the lists and the `show` of volumes and snapshots.
 
 use pflex_proto::pb::{Volume, VolumeUsageRequest, snapshots_client::SnapshotsClient};
 
@@ -7,6 +7,16 @@ use crate::{
     error::Failure,
     output::{Record, Value},
 };
+
+/// The columns for a volume that came in a list: other answers lack these figures.
+pub(in crate::cli) fn allocation(record: Record, volume: &Volume) -> Record {
+    let (allocated, freed) = (volume.allocated_bytes.map(Value::Bytes), volume.reclaimable_bytes.map(Value::Bytes));
+    if volume.snapshot_of == 0 {
+        record.column("allocated_bytes", "ALLOCATED", allocated).detail("reclaimable_bytes", "DELETING FREES", freed)
+    } else {
+        record.column("reclaimable_bytes", "DELETING FREES", freed).detail("allocated_bytes", "ALLOCATED", allocated)
+    }
+}
 
 /// Only a leader knows the figures. Counting a large pool takes minutes, so they are shown meanwhile, too.
 pub(in crate::cli) async fn added(
@@ -23,7 +33,7 @@ pub(in crate::cli) async fn added(
             usage => Some(usage?),
         },
     };
-    Ok(record
+    Ok(allocation(record, volume)
         .detail("written_bytes", "WRITTEN", usage.map(|usage| Value::Bytes(usage.written_bytes)))
         .detail("snapshot_bytes", "HELD BY SNAPSHOTS", usage.map(|usage| Value::Bytes(usage.snapshot_bytes)))
         .detail("tree_bytes", "WHOLE TREE", usage.map(|usage| Value::Bytes(usage.tree_bytes)))

@@ -12,8 +12,8 @@ use crate::{
     api::{Api, convert, error, schedules},
     liveness::HeardScrub,
     state::{
-        State,
-        model::{Component, DeviceFaults, Kind, Pool, PoolScrub, Sds},
+        DeviceFacts, State,
+        model::{Component, DeviceFaults, Fullness, Kind, Pool, PoolScrub, Sds},
     },
 };
 
@@ -48,12 +48,10 @@ impl Api {
 
     pub(super) async fn pools(&self, request: ListRequest) -> Result<pb::ListPoolsReply, Status> {
         let name = request.name;
-        let (used, disks, rooms) = (self.reports().used_bytes(), self.liveness().faults(), self.liveness().rooms());
+        let (facts, disks) = (self.device_facts(), self.liveness().faults());
         let row = |state: &State, pool: &Pool| pb::PoolRow {
-            allocated_bytes: state.allocated_of(pool, &rooms).map(|bytes| bytes.get()),
             devices_to_follow: self.to_follow(state, pool),
-            writable_bytes: state.room_left(pool, &rooms).map(|room| room.writable.get()),
-            ..pool_row(state, pool, &used, &disks)
+            ..pool_row(state, pool, &facts, &disks)
         };
         let (_, rows) = self
             .read(request.stale, |state| {
@@ -126,7 +124,9 @@ impl Api {
                 .map(|rows| rows.into_iter().map(|row| schedules::listed_volume(state, row)).collect())
             })
             .await?;
-        Ok(pb::ListVolumesReply { volumes: rows? })
+        let mut volumes: Vec<pb::Volume> = rows?;
+        self.add_allocations(&mut volumes);
+        Ok(pb::ListVolumesReply { volumes })
     }
 
     pub(super) async fn pgs(&self, request: pb::ListPgsRequest) -> Result<pb::ListPgsReply, Status> {
@@ -147,22 +147,30 @@ impl Api {
     }
 }
 
-fn pool_row(state: &State, pool: &Pool, used: &BTreeMap<SdsId, u64>, disks: &Disks) -> pb::PoolRow {
-    let usage = state.usage_of(pool);
+fn pool_row(state: &State, pool: &Pool, facts: &DeviceFacts, disks: &Disks) -> pb::PoolRow {
+    let (usage, space) = (state.usage_of(pool), state.pool_space(pool, facts));
+    let fullness = match space.filling.map(|filling| filling.stage) {
+        None => pb::PoolFullness::Ok,
+        Some(Fullness::Filling) => pb::PoolFullness::Filling,
+        Some(Fullness::NearlyFull) => pb::PoolFullness::NearlyFull,
+        Some(Fullness::Full) => pb::PoolFullness::Full,
+    };
     pb::PoolRow {
         pool: Some(convert::pool(pool)),
-        capacity_bytes: state.room_of(pool).get(),
+        capacity_bytes: space.capacity.get(),
         provisioned_bytes: usage.provisioned.get(),
-        used_bytes: state.used_of(pool, used),
+        used_bytes: space.used.get(),
         provision_limit_bytes: usage.limit().get(),
-        allocated_bytes: None,
+        allocated_bytes: space.is_measured.then_some(space.used.get()),
         pgs_active: usage.active,
         pgs_degraded: usage.degraded,
         pgs_unavailable: usage.unavailable,
         pgs_unassigned: usage.unassigned,
         scrub: pool.scrub.map(|scrub| scrub_of(state, pool, scrub, disks)),
         devices_to_follow: 0,
-        writable_bytes: None,
+        writable_bytes: space.left.map(|left| left.writable.get()),
+        full_percent: space.left.map(|left| left.percent),
+        fullness: fullness.into(),
     }
 }
 

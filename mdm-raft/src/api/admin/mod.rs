@@ -1,6 +1,7 @@
 //! What operators ask for. Each call makes one command; names are resolved when it is applied, so nothing can change in
 //! between.
 
+mod capacity;
 mod copies;
 mod lists;
 mod properties;

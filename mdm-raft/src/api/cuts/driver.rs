@@ -169,7 +169,6 @@ impl Known {
             return;
         }
         self.layers.retain(|id, _| state.device(*id).is_some());
-        self.census.retain(|id, _| state.device(*id).is_some());
         self.supporters.retain(|component, _| state.process_of(*component).is_some());
         let mut of_pool: HashMap<PoolId, Vec<(u32, u64)>> = HashMap::new();
         for (id, layers) in self.layers.iter().filter(|(_, layers)| layers.trees_revision > 0) {

@@ -1,14 +1,12 @@
 //! The leader's side of cuts and moves: the streams of the servers, and what it has heard on them.
 //!
-//! `driver` is the task that acts on open cuts and moves; what it does is decided in `upkeep::cuts`. `usage` sums
-//! up what the devices have counted. All of it is soft state of one leadership: a server says everything again on a new
-//! stream.
+//! `driver` is the task that acts on open cuts and moves; what it does is decided in `upkeep::cuts`. Usage
+//! counts go to `liveness`. All of it is soft state of one leadership: a server says everything again on a new stream.
 //!
 //! **Invariant:** whoever needs both takes the state first, and then the lock of [`Servers`].
 
 mod data_query;
 mod driver;
-mod usage;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -29,7 +27,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::data_query::{DataQueries, data_beyond};
 pub(super) use self::driver::run;
-pub use self::usage::VolumeUsage;
 use super::Api;
 use crate::{
     command::{Body, proto},
@@ -60,7 +57,6 @@ struct Known {
     layers: HashMap<DeviceId, pb::DeviceLayers>,
     /// Some server has not been told the revisions in `layers` as they are now.
     has_untold_revisions: bool,
-    census: HashMap<DeviceId, pb::DeviceCensus>,
     data_queries: DataQueries,
     /// The processes that have shown that they know layers.
     supporters: BTreeMap<Component, ProcessId>,
@@ -110,7 +106,10 @@ impl Api {
                 report = reports.message() => report?,
             };
             let Some(LayersReport { report }) = report else { return Ok(()) };
-            self.as_registered(sds, process, |state, known| known.hear(state, sds, report))?;
+            self.as_registered(sds, process, |state, known| match report {
+                Some(Report::Census(count)) => self.liveness().note_count(state, sds, count),
+                report => known.hear(state, sds, report),
+            })?;
             self.servers().news.notify_one();
         }
         Err(self.not_leader())
@@ -188,9 +187,6 @@ impl Known {
                 let revision = layers.trees_revision;
                 let before = self.layers.insert(DeviceId(layers.device_id), layers);
                 self.has_untold_revisions |= before.is_none_or(|before| before.trees_revision != revision);
-            }
-            Some(Report::Census(census)) if is_own(census.device_id) => {
-                self.census.insert(DeviceId(census.device_id), census);
             }
             Some(Report::Data(answer)) if is_own(answer.device_id) => self.data_queries.receive(&answer),
             Some(Report::Hello(_) | Report::Layers(_) | Report::Census(_) | Report::Data(_)) | None => {}

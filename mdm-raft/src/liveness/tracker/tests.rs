@@ -114,7 +114,7 @@ fn the_end_of_who_said_that_it_stops_is_proven_when_groups_wait_for_its_memory()
 fn the_room_of_a_device_is_what_its_last_beat_said() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    let room = |free| Room { free: ByteCount(free), of: ByteCount(100) };
+    let room = |free| Room { free: ByteCount(free), of: ByteCount(100), used: ByteCount(100 - free) };
     for free in [100, 40] {
         let mut heard = heard(0, false);
         heard.devices[0].room = Some(room(free));

@@ -81,7 +81,7 @@ impl State {
     }
 
     /// A volume, its snapshots, and theirs. Clones are not among them.
-    fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
+    pub(in crate::state) fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
         let (mut family, prefix) = (vec![volume], format!("{}@", volume.name));
         // In the order of their ids, so each comes after the one that it was taken of.
         for other in self.volumes_of_tree(volume.vtree) {

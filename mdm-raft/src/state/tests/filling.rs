@@ -1,23 +1,23 @@
 //! Conversations about pools that fill up.
 
-use std::collections::BTreeMap;
+use pflex_proto::ids::{ByteCount, DeviceId};
 
-use pflex_proto::ids::{ByteCount, DeviceId, SdsId};
-
-use super::world::{World, create_volume, lost};
+use super::world::World;
 use crate::{
     command::{Body, proto},
     state::{
-        Room,
-        model::{Fullness, Pg, Pool, Setting, Severity},
+        DeviceFacts, Room,
+        model::{Fullness, Pool, Setting, Severity},
     },
 };
 
 const GIB: u64 = 1 << 30;
 
-fn rooms(free_percent: [u64; 3]) -> BTreeMap<DeviceId, Room> {
-    let room = |free: u64| Room { free: ByteCount(free * GIB), of: ByteCount(100 * GIB) };
-    free_percent.into_iter().zip(1..).map(|(free, id)| (DeviceId(id), room(free))).collect()
+fn facts(free_percent: [u64; 3]) -> DeviceFacts {
+    let room =
+        |free| Room { free: ByteCount(free * GIB), of: ByteCount(100 * GIB), used: ByteCount((100 - free) * GIB) };
+    let rooms = free_percent.into_iter().zip(1..).map(|(free, id)| (DeviceId(id), room(free))).collect();
+    DeviceFacts { rooms, ..DeviceFacts::default() }
 }
 
 fn pool(world: &World) -> &Pool {
@@ -26,7 +26,7 @@ fn pool(world: &World) -> &Pool {
 
 /// What the leader logs when it hears this.
 fn judge(world: &mut World, free_percent: [u64; 3]) -> Option<Fullness> {
-    let filling = world.state.filling(pool(world), world.state.room_left(pool(world), &rooms(free_percent)).unwrap());
+    let filling = world.state.pool_space(pool(world), &facts(free_percent)).filling;
     let room = proto::PoolRoom {
         pool_id: pool(world).id.get(),
         stage: filling.map_or(0, |filling| filling.stage as u32),
@@ -49,12 +49,12 @@ fn told(world: &World) -> Vec<Severity> {
 #[test]
 fn a_pool_is_as_full_as_the_device_that_is_full_first() {
     let world = World::with_sds(3);
-    let room = world.state.room_left(pool(&world), &rooms([90, 20, 50])).unwrap();
+    let room = world.state.pool_space(pool(&world), &facts([90, 20, 50])).left.unwrap();
     assert_eq!((room.device, room.percent), (DeviceId(2), 80));
     let all = world.state.pgs_of(pool(&world).id).count() as u64;
     let there = world.state.pgs_of(pool(&world).id).filter(|pg| pg.replicas.contains(&DeviceId(2))).count() as u64;
     assert_eq!(room.writable, ByteCount(20 * GIB * all / there), "data is spread over all groups, not all are there");
-    assert_eq!(world.state.room_left(pool(&world), &BTreeMap::new()), None, "nobody has said");
+    assert_eq!(world.state.pool_space(pool(&world), &DeviceFacts::default()).left, None, "nobody has said");
 }
 
 #[test]
@@ -71,34 +71,6 @@ fn each_stage_is_told_of_once_and_not_at_its_edge() {
     assert_eq!(judge(&mut world, [30, 40, 40]), None);
     use Severity::{Critical, Info, Warning};
     assert_eq!(told(&world), [Warning, Warning, Critical, Info]);
-}
-
-#[test]
-fn what_volumes_hold_does_not_shrink_while_a_server_is_away() {
-    let mut world = World::with_sds(3);
-    world.ok(create_volume("v", GIB));
-    let groups = |world: &World, sds: u32| {
-        let has = |pg: &&Pg| pg.config.in_sync.iter().any(|member| member.sds == SdsId(sds));
-        world.state.all_pgs().filter(has).count() as u64
-    };
-    let all: BTreeMap<SdsId, u64> = (1..=3).map(|sds| (SdsId(sds), groups(&world, sds) * 10)).collect();
-    let held = world.state.all_pgs().count() as u64 * 10;
-    assert_eq!(world.state.used_of(pool(&world), &all), held);
-    let silent = SdsId(3);
-    let others: BTreeMap<SdsId, u64> =
-        all.iter().map(|(sds, used)| (*sds, *used)).filter(|row| row.0 != silent).collect();
-    assert_eq!(world.state.used_of(pool(&world), &others), held, "it has just started, and said nothing yet");
-    world.ok(lost(3, 3));
-    assert_eq!(world.state.used_of(pool(&world), &others), held);
-    // A server that none of the groups counts as in sync: what it has is no measure of all of them.
-    let mut filled = world.state.clone();
-    let groups: Vec<_> = filled.all_pgs().map(|pg| pg.id).collect();
-    for id in groups {
-        filled.pgs.update(id, |pg| pg.config.in_sync.retain(|member| !others.contains_key(&member.sds)));
-    }
-    let copies = u64::from(pool(&world).copies);
-    assert_eq!(filled.used_of(pool(&world), &others), others.values().sum::<u64>() / copies);
-    assert_eq!(world.state.used_of(pool(&world), &BTreeMap::new()), 0);
 }
 
 #[test]

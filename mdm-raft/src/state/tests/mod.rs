@@ -3,6 +3,7 @@
 mod activation;
 mod attempts;
 mod bad_tokens;
+mod capacity;
 mod catalogs;
 mod chosen;
 mod clocks;

@@ -113,12 +113,19 @@ impl Figures {
                 (sums["numOfVolumes"], sums["volumeIds"]) = (json!(ids.len()), json!(ids));
                 sums
             }
-            Kind::VTree => json!({ "numOfVolumes": ids.len(), "volumeIds": ids }),
+            Kind::VTree => {
+                let kib = volumes.iter().map(|volume| volume.allocated_bytes() / 1_024).sum::<u64>();
+                json!({ "numOfVolumes": ids.len(), "volumeIds": ids, "netCapacityInUseInKb": kib })
+            }
             Kind::Sdc => json!({ "numOfMappedVolumes": ids.len(), "volumeIds": ids }),
             Kind::Volume => {
                 let mappings = volumes.iter().flat_map(|volume| &volume.mappings);
                 let clients: Vec<Id> = mappings.map(|mapping| Kind::Sdc.id(mapping.sdc_id)).collect();
-                json!({ "numOfMappedSdcs": clients.len(), "mappedSdcIds": clients })
+                // For a snapshot, what deleting it would free.
+                let bytes =
+                    |it: &&pb::Volume| if it.snapshot_of == 0 { it.allocated_bytes() } else { it.reclaimable_bytes() };
+                let kib = volumes.iter().map(bytes).sum::<u64>() / 1_024;
+                json!({ "numOfMappedSdcs": clients.len(), "mappedSdcIds": clients, "netCapacityInUseInKb": kib })
             }
             Kind::SnapshotPolicy => return json!({ "numOfAutoSnapshots": ids.len(), "autoSnapshotVolIds": ids }),
             Kind::FaultSet | Kind::Sds | Kind::Device | Kind::SnapshotGroup | Kind::Mdm => return self.devices(id),
@@ -144,13 +151,13 @@ impl Figures {
         json!({
             "numOfStoragePools": pools.len(),
             "numOfSnapshots": volumes.iter().filter(|volume| volume.snapshot_of != 0).count(),
-            "netUnusedCapacityInKb": kib(|row| row.capacity_bytes) - kib(used),
-            "netCapacityInUseInKb": kib(used),
+            "netUnusedCapacityInKb": kib(PoolRow::writable_bytes),
+            "netCapacityInUseInKb": kib(PoolRow::allocated_bytes),
             "maxCapacityInKb": kib(|row| row.capacity_bytes * copies(row)),
             "capacityLimitInKb": kib(|row| row.capacity_bytes * copies(row)),
-            "capacityInUseInKb": kib(|row| used(row) * copies(row)),
-            "thinCapacityInUseInKb": kib(|row| used(row) * copies(row)),
-            "unusedCapacityInKb": kib(|row| (row.capacity_bytes - used(row)) * copies(row)),
+            "capacityInUseInKb": kib(|row| row.allocated_bytes() * copies(row)),
+            "thinCapacityInUseInKb": kib(|row| row.allocated_bytes() * copies(row)),
+            "unusedCapacityInKb": kib(|row| row.writable_bytes() * copies(row)),
             // PowerFlex always has two copies, and clients halve these whatever the pool has.
             "thinCapacityAllocatedInKb": 2 * kib(|row| row.provisioned_bytes),
             "snapshotCapacityInKb": 2 * frozen_kib,
@@ -209,10 +216,6 @@ fn members(kind: Kind, system: Id, pools: &[PoolRow], volumes: &[pb::Volume]) ->
         owners.filter(|owner| owner.kind == kind).for_each(|owner| members.entry(owner).or_default().push(at));
     }
     members
-}
-
-fn used(row: &PoolRow) -> u64 {
-    row.allocated_bytes().min(row.capacity_bytes)
 }
 
 fn copies(row: &PoolRow) -> u64 {

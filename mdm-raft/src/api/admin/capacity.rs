@@ -1,0 +1,58 @@
+//! Connects the model of capacity (`state::capacity`) to requests: the space of volumes in lists, and the leader's check that the
+//! data fits before it proposes an operation.
+
+use std::time::Duration;
+
+use pflex_proto::{
+    pb,
+    status::{self, Reason},
+};
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::{
+    api::Api,
+    state::{DeviceFacts, Operation, State},
+};
+
+/// How long a new leader waits for the first heartbeats. Below the time that a client gives one attempt.
+const HEARTBEAT_WAIT: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(50);
+
+impl Api {
+    /// What the devices have reported. Nothing unless this member leads: a former leader's figures are out of date.
+    pub(crate) fn device_facts(&self) -> DeviceFacts {
+        if self.group().leader().get().leading { self.liveness().device_facts() } else { DeviceFacts::default() }
+    }
+
+    /// Adds the allocated and reclaimable space to volumes of a list.
+    pub(in crate::api) fn add_allocations(&self, rows: &mut [pb::Volume]) {
+        let facts = self.device_facts();
+        let allocations =
+            self.look(|state| state.allocations(rows.iter().filter_map(|row| state.volume(row.id.into())), &facts));
+        for row in rows {
+            let allocation = allocations.get(&row.id.into());
+            row.allocated_bytes = allocation.and_then(|allocation| Some(allocation.allocated?.get()));
+            row.reclaimable_bytes = allocation.map(|allocation| allocation.reclaimable.get());
+        }
+    }
+
+    /// Refuses an operation after which the data would not fit.
+    pub(in crate::api) async fn check_fit(&self, operation: Operation<'_>) -> Result<(), Status> {
+        let deadline = Instant::now() + HEARTBEAT_WAIT;
+        let facts = loop {
+            let facts = self.device_facts();
+            let is_measured = |state: &State| {
+                state.pools_affected(operation).iter().all(|pool| state.pool_space(pool, &facts).is_measured)
+            };
+            // A device that stays silent is about to be declared lost; the others stand for it.
+            if self.read(false, is_measured).await?.1 || Instant::now() >= deadline {
+                break facts;
+            }
+            tokio::time::sleep(POLL).await;
+        };
+        let reason =
+            if matches!(operation, Operation::Evacuate { .. }) { Reason::Precondition } else { Reason::NoCapacity };
+        self.look(|state| state.admit(operation, &facts)).map_err(|why| status::status(reason, why.to_string()))
+    }
+}

@@ -1,0 +1,61 @@
+//! The one model of capacity. Lists, the status, metrics, events and admission all take their figures from here.
+//!
+//! Pure: the inputs are the replicated state and the [`DeviceFacts`] that devices report to the leader. Only the leader has
+//! those, so applying a command never uses this module. All figures are bytes of one copy.
+//!
+//! Reading order: `pool` (CAPACITY, USED, LEFT), `first_full` (when the first device fills up), `volumes` (who takes the
+//! space), `admission` (whether the data still fits after an operation).
+
+mod admission;
+mod first_full;
+mod pool;
+mod volumes;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use pflex_proto::{
+    geometry::BLOCK_SIZE,
+    ids::{ByteCount, DeviceId},
+    pb::DeviceCensus,
+};
+
+pub use self::{
+    admission::{DoesNotFit, Operation},
+    pool::{PoolRoom, PoolSpace},
+    volumes::{Allocation, VolumeUsage},
+};
+
+/// What the devices have reported to the leader. Empty on other members.
+#[derive(Clone, Debug, Default)]
+pub struct DeviceFacts {
+    /// From recent heartbeats.
+    pub rooms: BTreeMap<DeviceId, Room>,
+    /// The last usage count of each device, also of lost ones. Counting takes about a minute for each TiB.
+    pub counts: BTreeMap<DeviceId, Arc<DeviceCensus>>,
+}
+
+/// The space of one device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Room {
+    /// What clients may still allocate.
+    pub free: ByteCount,
+    /// What clients may allocate when it is empty: all but the spare space.
+    pub of: ByteCount,
+    /// What is allocated. It exceeds `of` when the spare space is in use.
+    pub used: ByteCount,
+}
+
+const fn bytes_of(blocks: u64) -> u64 {
+    blocks.saturating_mul(BLOCK_SIZE as u64)
+}
+
+/// `bytes * numerator / denominator` without overflow; none if the denominator is 0.
+fn scaled(bytes: u64, numerator: u64, denominator: u64) -> Option<u64> {
+    let scaled = (u128::from(bytes) * u128::from(numerator)).checked_div(denominator.into())?;
+    Some(u64::try_from(scaled).unwrap_or(u64::MAX))
+}
+
+/// Reported figures come from the network, so their sums saturate.
+fn sum(values: impl Iterator<Item = u64>) -> u64 {
+    values.fold(0, u64::saturating_add)
+}

@@ -1,0 +1,239 @@
+//! CAPACITY, USED and LEFT of a pool.
+//!
+//! - CAPACITY is what the pool holds once it is balanced, with each copy in another fault domain and without the spare space.
+//! - USED is what one copy of its data allocates. Missing, partial and stale replicas do not change it.
+//! - LEFT is what can be written, with the replicas where they are now, before the first device is full.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use pflex_proto::{
+    geometry::CHUNK_SIZE,
+    ids::{ByteCount, DeviceId},
+    pb::DeviceCensus,
+};
+
+use super::{
+    DeviceFacts, Room, bytes_of,
+    first_full::{self, Target},
+    scaled, sum,
+};
+use crate::{
+    placement::FaultDomain,
+    state::{
+        State,
+        model::{Device, Filling, Pg, Pool},
+    },
+};
+
+/// The figures of one pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PoolSpace {
+    /// CAPACITY.
+    pub capacity: ByteCount,
+    /// USED; an estimate unless `is_measured`.
+    pub used: ByteCount,
+    /// Every device in service that has replicas has reported.
+    pub is_measured: bool,
+    /// None if no device has reported, or the pool is not placed yet.
+    pub left: Option<PoolRoom>,
+    /// The fullness stage: by `left`, or else as last recorded. None while the pool has enough free space.
+    pub filling: Option<Filling>,
+}
+
+/// What is left in a pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PoolRoom {
+    /// The device that will be full first.
+    pub device: DeviceId,
+    /// How full the fullest device is now.
+    pub percent: u32,
+    /// LEFT.
+    pub writable: ByteCount,
+}
+
+/// The placement groups of one device, by index.
+#[derive(Debug, Default)]
+struct Load {
+    assigned: BTreeSet<u32>,
+    in_sync: BTreeSet<u32>,
+}
+
+/// A device in service that has replicas and has reported.
+#[derive(Debug)]
+struct Reporter<'a> {
+    id: DeviceId,
+    room: Room,
+    load: &'a Load,
+    /// It stores its in-sync replicas and nothing else, so its used space is a measure of them.
+    is_settled: bool,
+}
+
+impl State {
+    /// All figures of a pool.
+    pub fn pool_space(&self, pool: &Pool, facts: &DeviceFacts) -> PoolSpace {
+        let loads = self.loads(pool);
+        let in_service = || loads.iter().filter(|(id, _)| self.device(**id).is_some_and(|device| device.alive));
+        let reporters: Vec<Reporter<'_>> = in_service()
+            .filter_map(|(id, load)| {
+                let is_settled = load.is_settled(replica_count(pool, facts, *id));
+                Some(Reporter { id: *id, room: *facts.rooms.get(id)?, load, is_settled })
+            })
+            .collect();
+        let is_steady = reporters.len() == loads.len() && reporters.iter().all(|reporter| reporter.is_settled);
+        let counted = self.counted_pg_bytes(pool, facts);
+        let used = match &counted {
+            Some(pgs) if is_steady => with_changes_since_count(sum(pgs.values().copied()), pool, &reporters, facts),
+            Some(pgs) => sum(pgs.values().copied()),
+            None => extrapolated(pool, reporters.iter().filter(|reporter| reporter.is_settled))
+                .or_else(|| extrapolated(pool, reporters.iter()))
+                .unwrap_or(0),
+        };
+        let average = used / u64::from(pool.pg_count.max(1));
+        let pg_bytes = |index: u32| counted.as_ref().and_then(|pgs| pgs.get(&index).copied()).unwrap_or(average);
+        let left = room_left(pool, &reporters, pg_bytes);
+        PoolSpace {
+            capacity: self.capacity_of(pool),
+            used: ByteCount(used),
+            is_measured: reporters.len() == in_service().count(),
+            left,
+            filling: left.map_or(pool.filling, |left| self.filling(pool, left)),
+        }
+    }
+
+    /// A lost or draining device counts until its replicas are assigned elsewhere, as it does for LEFT. So a restart of a server
+    /// changes neither figure.
+    pub(super) fn capacity_of(&self, pool: &Pool) -> ByteCount {
+        let assigned: BTreeSet<DeviceId> = self.pgs_of(pool.id).flat_map(Pg::places).collect();
+        self.capacity_on(pool, |device| device.alive && device.draining.is_none() || assigned.contains(&device.id))
+    }
+
+    /// What the pool would hold on some of its devices; 0 if they are in fewer fault domains than it has copies.
+    pub(super) fn capacity_on(&self, pool: &Pool, counts: impl Fn(&Device) -> bool) -> ByteCount {
+        let mut domains: BTreeMap<FaultDomain, u64> = BTreeMap::new();
+        for device in self.all_devices().filter(|device| device.pool == Some(pool.id) && counts(device)) {
+            let bytes = domains.entry(self.domain_of(device)).or_default();
+            *bytes = bytes.saturating_add(without_spare(device.capacity, pool.rebuild.spare_percent));
+        }
+        let mut sizes: Vec<u64> = domains.into_values().collect();
+        sizes.sort_unstable_by_key(|size| Reverse(*size));
+        // A domain holds one copy at most. If it is larger than that, the other domains share the remaining copies.
+        let mut total = sum(sizes.iter().copied());
+        for (size, copies) in sizes.into_iter().zip((1..=u64::from(pool.copies)).rev()) {
+            if size <= total / copies {
+                return ByteCount(total / copies);
+            }
+            total = total.saturating_sub(size);
+        }
+        ByteCount(0)
+    }
+
+    fn loads(&self, pool: &Pool) -> BTreeMap<DeviceId, Load> {
+        let mut loads: BTreeMap<DeviceId, Load> = BTreeMap::new();
+        for pg in self.pgs_of(pool.id) {
+            for device in &pg.replicas {
+                loads.entry(*device).or_default().assigned.insert(pg.id.index.get());
+            }
+            for member in &pg.config.in_sync {
+                loads.entry(member.device).or_default().in_sync.insert(pg.id.index.get());
+            }
+        }
+        loads
+    }
+
+    /// The size of each placement group, by the newest count of an in-sync replica. None if one has no count.
+    ///
+    /// The primary's count is preferred, because volumes are counted there. Replicas may differ: a backfill packs blocks that an
+    /// older replica keeps in a whole chunk.
+    fn counted_pg_bytes(&self, pool: &Pool, facts: &DeviceFacts) -> Option<BTreeMap<u32, u64>> {
+        let size = |pg: &Pg| {
+            let index = pg.id.index.get();
+            let counts = pg.config.in_sync.iter().filter_map(|member| {
+                let count = replica_count(pool, facts, member.device)?;
+                let is_primary = pg.config.primary == Some(member.device);
+                Some(((count.revision, is_primary, self.is_alive(member)), *count.replica_blocks.get(&index)?))
+            });
+            counts.max().map(|(_, blocks)| (index, bytes_of(blocks)))
+        };
+        self.pgs_of(pool.id).map(size).collect()
+    }
+}
+
+impl Load {
+    /// Without a count, as from a server of release 0.3.0, stale replicas go unnoticed.
+    fn is_settled(&self, count: Option<&DeviceCensus>) -> bool {
+        let agrees = |count: &DeviceCensus| {
+            count.other_blocks == 0
+                && count.replica_blocks.len() == self.in_sync.len()
+                && self.in_sync.iter().all(|index| count.replica_blocks.contains_key(index))
+        };
+        self.assigned == self.in_sync && count.is_none_or(agrees)
+    }
+}
+
+impl Reporter<'_> {
+    /// Less than a chunk is of no use to a write that needs a new one.
+    fn free_now(&self) -> u64 {
+        Some(self.room.free.get()).filter(|free| *free >= CHUNK_SIZE.into()).unwrap_or(0)
+    }
+
+    fn percent_full(&self) -> u32 {
+        let of = self.room.of.get();
+        scaled(of.saturating_sub(self.free_now()), 100, of).map_or(100, |percent| percent as u32)
+    }
+
+    /// Counts backfills as finished and stale replicas as deleted: a device drops those when it needs their space.
+    fn target(&self, pg_bytes: impl Fn(u32) -> u64) -> Target {
+        let mut free_bytes = self.free_now();
+        if !self.is_settled && free_bytes > 0 {
+            let needed = sum(self.load.assigned.iter().map(|index| pg_bytes(*index)));
+            free_bytes = free_bytes.saturating_add(self.room.used.get()).min(self.room.of.get()).saturating_sub(needed);
+        }
+        Target { free_bytes, pgs: self.load.assigned.len() as u64 }
+    }
+}
+
+/// The count of a device, if it has the sizes of replicas and no PG split has outdated them.
+fn replica_count<'a>(pool: &Pool, facts: &'a DeviceFacts, device: DeviceId) -> Option<&'a DeviceCensus> {
+    facts.counts.get(&device).map(AsRef::as_ref).filter(|count: &&DeviceCensus| count.pool_pg_count == pool.pg_count)
+}
+
+/// Brings a count, which may be minutes old, up to date with the heartbeats. Only for devices that are all settled.
+fn with_changes_since_count(counted: u64, pool: &Pool, reporters: &[Reporter<'_>], facts: &DeviceFacts) -> u64 {
+    let (mut then, mut now, mut replicas) = (0_u64, 0_u64, 0);
+    for reporter in reporters {
+        let Some(count) = replica_count(pool, facts, reporter.id) else { continue };
+        then = then.saturating_add(bytes_of(sum(count.replica_blocks.values().copied())));
+        now = now.saturating_add(reporter.room.used.get());
+        replicas += reporter.load.in_sync.len() as u64;
+    }
+    let change = scaled(now.abs_diff(then), pool.pg_count.into(), replicas).unwrap_or(0);
+    if now > then { counted.saturating_add(change) } else { counted.saturating_sub(change) }
+}
+
+/// The size of the pool's data if these devices are typical of it; exact if they have all replicas.
+fn extrapolated<'a>(pool: &Pool, reporters: impl Iterator<Item = &'a Reporter<'a>> + Clone) -> Option<u64> {
+    let replicas = sum(reporters.clone().map(|reporter| reporter.load.in_sync.len() as u64));
+    scaled(sum(reporters.map(|reporter| reporter.room.used.get())), pool.pg_count.into(), replicas)
+}
+
+fn room_left(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u64) -> Option<PoolRoom> {
+    let targets: Vec<Target> = reporters.iter().map(|reporter| reporter.target(&pg_bytes)).collect();
+    let (first, _) = reporters
+        .iter()
+        .zip(&targets)
+        .min_by_key(|(reporter, target)| (target.even_limit(pool.pg_count), Reverse(reporter.percent_full())))?;
+    Some(PoolRoom {
+        device: first.id,
+        percent: reporters.iter().map(Reporter::percent_full).max()?,
+        writable: ByteCount(first_full::writable(&targets, pool.pg_count)),
+    })
+}
+
+/// A device keeps whole chunks spare, rounded down.
+fn without_spare(capacity: ByteCount, spare_percent: u32) -> u64 {
+    let chunk = u64::from(CHUNK_SIZE);
+    capacity.get() - capacity.get() / chunk * u64::from(spare_percent.min(100)) / 100 * chunk
+}

@@ -1,0 +1,164 @@
+//! The space that volumes and snapshots take, as the sum of what the primaries of their pool have counted.
+//!
+//! A server counts each allocated block for one volume, the oldest that sees it. Here a volume also gets the blocks of its
+//! snapshots. So a clone has what it wrote itself, and the volumes of a pool add up to its USED.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use pflex_proto::{
+    ids::{ByteCount, PoolId, VolumeId},
+    pb::{DeviceCensus, VolumeCensus},
+};
+
+use super::{DeviceFacts, bytes_of, scaled, sum};
+use crate::state::{State, model::Volume};
+
+/// The data of a volume and of its tree, in bytes of one copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct VolumeUsage {
+    /// The data that the volume shows.
+    pub written_bytes: u64,
+    /// All data of its tree.
+    pub tree_bytes: u64,
+    /// What no writable volume of its tree shows: deleting all snapshots frees it.
+    pub snapshot_bytes: u64,
+    /// Chunks of its tree, in all copies, that have layers left to merge.
+    pub merge_left_chunks: u64,
+    /// Every placement group was counted once, by the tree as it is now.
+    pub complete: bool,
+}
+
+/// What a volume or snapshot takes of its pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Allocation {
+    /// With its snapshots. None for a snapshot that counts with its volume.
+    pub allocated: Option<ByteCount>,
+    /// What deleting only this volume or snapshot would free.
+    pub reclaimable: ByteCount,
+}
+
+impl State {
+    /// The data of a volume and of its tree.
+    pub fn volume_usage(&self, volume: &Volume, facts: &DeviceFacts) -> VolumeUsage {
+        let counts = self.counts_by_pool(facts).remove(&volume.pool).unwrap_or_default();
+        let written = |count: &DeviceCensus| count.volumes.get(&volume.id.get()).copied().unwrap_or(0);
+        let trees = || counts.iter().map(|count| (count.trees.get(&volume.vtree.get()), written(count)));
+        let changed = self.tree(volume.vtree).map_or(0, |tree| tree.changed.get());
+        VolumeUsage {
+            written_bytes: bytes_of(sum(trees().map(|(_, written)| written))),
+            tree_bytes: bytes_of(sum(trees().map(|(tree, written)| tree.map_or(written, |tree| tree.blocks)))),
+            snapshot_bytes: bytes_of(sum(trees().filter_map(|(tree, _)| Some(tree?.snapshot_blocks)))),
+            merge_left_chunks: sum(trees().filter_map(|(tree, _)| Some(tree?.unmerged_chunks))),
+            complete: self.covers(volume.pool, &counts) && counts.iter().all(|count| count.revision >= changed),
+        }
+    }
+
+    /// The allocations of these volumes and of the others in their trees. A pool is left out while some of its placement
+    /// groups are not counted, or are counted by a server of release 0.3.0: its figures would be wrong.
+    pub fn allocations<'a>(
+        &self,
+        volumes: impl Iterator<Item = &'a Volume>,
+        facts: &DeviceFacts,
+    ) -> HashMap<VolumeId, Allocation> {
+        let mut counts = self.counts_by_pool(facts);
+        counts.retain(|pool, counts| {
+            self.covers(*pool, counts) && counts.iter().all(|count| count.pgs == 0 || count.pool_pg_count > 0)
+        });
+        let trees: BTreeSet<_> =
+            volumes.filter(|volume| counts.contains_key(&volume.pool)).map(|volume| volume.vtree).collect();
+        let members = || trees.iter().flat_map(|tree| self.volumes_of_tree(*tree));
+        let totals = totals(members(), counts.values().flatten().copied());
+        let mut allocations = HashMap::new();
+        let mut owned: HashMap<VolumeId, u64> = HashMap::new();
+        for volume in members() {
+            let total = totals.get(&volume.id.get()).copied().unwrap_or_default();
+            let reclaimable = ByteCount(bytes_of(total.reclaimable_blocks));
+            allocations.insert(volume.id, Allocation { allocated: None, reclaimable });
+            let blocks = owned.entry(self.owner_of(volume).id).or_default();
+            *blocks = blocks.saturating_add(total.allocated_blocks);
+        }
+        for (owner, blocks) in owned {
+            allocations.entry(owner).and_modify(|allocation| allocation.allocated = Some(ByteCount(bytes_of(blocks))));
+        }
+        allocations
+    }
+
+    /// What a volume and its snapshots need in a tree of their own. Servers of release 0.3.0 count only written blocks, which
+    /// gives a lower bound.
+    pub(super) fn bytes_to_move(&self, volume: &Volume, facts: &DeviceFacts) -> u64 {
+        let counts = self.counts_by_pool(facts).remove(&volume.pool).unwrap_or_default();
+        let family = self.family_of(volume);
+        let is_alone = family.len() == self.volumes_of_tree(volume.vtree).count();
+        let blocks = |count: &&DeviceCensus| {
+            let own = figures(count, volume.id.get());
+            let tree = count.trees.get(&volume.vtree.get()).filter(|_| is_alone).map_or(0, |tree| tree.blocks);
+            if count.pool_pg_count == 0 {
+                return own.standalone_blocks.max(tree);
+            }
+            let allocated = |member: &&Volume| figures(count, member.id.get()).allocated_blocks;
+            // A clone also takes along what it shares with its origin, which counts for the origin now.
+            let newer = sum(family.iter().filter(|member| member.id > volume.id).map(allocated));
+            sum(family.iter().map(allocated)).max(own.standalone_blocks.saturating_add(newer))
+        };
+        let pg_count = self.pool(volume.pool).map_or(0, |pool| pool.pg_count);
+        scaled(bytes_of(sum(counts.iter().map(blocks))), pg_count.into(), counted_pgs(&counts)).unwrap_or(0)
+    }
+
+    /// The volume whose figure includes this one: for a snapshot its volume, unless that is deleted.
+    fn owner_of<'a>(&'a self, volume: &'a Volume) -> &'a Volume {
+        let origin = |snapshot: &&Volume| self.volume(snapshot.of?).filter(|origin| origin.vtree == snapshot.vtree);
+        std::iter::successors(Some(volume), origin).last().unwrap_or(volume)
+    }
+
+    /// The counts of the devices in service.
+    fn counts_by_pool<'a>(&self, facts: &'a DeviceFacts) -> BTreeMap<PoolId, Vec<&'a DeviceCensus>> {
+        let mut pools: BTreeMap<PoolId, Vec<&DeviceCensus>> = BTreeMap::new();
+        for (id, count) in &facts.counts {
+            let device =
+                self.device(*id).filter(|device| device.alive && self.sds(device.sds).is_some_and(|sds| sds.alive));
+            if let Some(pool) = device.and_then(|device| device.pool) {
+                pools.entry(pool).or_default().push(count);
+            }
+        }
+        pools
+    }
+
+    fn covers(&self, pool: PoolId, counts: &[&DeviceCensus]) -> bool {
+        self.pool(pool).is_some_and(|pool| counted_pgs(counts) == u64::from(pool.pg_count))
+    }
+}
+
+fn counted_pgs(counts: &[&DeviceCensus]) -> u64 {
+    sum(counts.iter().map(|count| count.pgs.into()))
+}
+
+/// A count leaves out the allocation of a volume if it equals the written blocks.
+fn figures(count: &DeviceCensus, volume: u64) -> VolumeCensus {
+    count.allocations.get(&volume).copied().unwrap_or_else(|| {
+        let blocks = count.volumes.get(&volume).copied().unwrap_or(0);
+        VolumeCensus { allocated_blocks: blocks, reclaimable_blocks: blocks, standalone_blocks: blocks }
+    })
+}
+
+/// The sums over all counts, by volume id.
+fn totals<'a>(
+    volumes: impl Iterator<Item = &'a Volume>,
+    counts: impl Iterator<Item = &'a DeviceCensus>,
+) -> HashMap<u64, VolumeCensus> {
+    let mut totals: HashMap<u64, VolumeCensus> = volumes.map(|volume| (volume.id.get(), Default::default())).collect();
+    let wanted: Vec<u64> = totals.keys().copied().collect();
+    for count in counts {
+        let mut add = |id: &u64| {
+            let (Some(total), more) = (totals.get_mut(id), figures(count, *id)) else { return };
+            total.allocated_blocks = total.allocated_blocks.saturating_add(more.allocated_blocks);
+            total.reclaimable_blocks = total.reclaimable_blocks.saturating_add(more.reclaimable_blocks);
+        };
+        // Either list may have half a million entries.
+        if wanted.len() < count.volumes.len() {
+            wanted.iter().for_each(&mut add);
+        } else {
+            count.volumes.keys().for_each(&mut add);
+        }
+    }
+    totals
+}
