@@ -15,6 +15,8 @@ use crate::{
     state::{State, model::Component},
 };
 
+/// The kind of finding for a client that lacks a key.
+pub(super) const FINDING: &str = "volume key";
 /// Volume ids that are kept of one report.
 const MAX_LOCKED: usize = 64;
 /// Characters of its cause that are kept: it may contain a path.
@@ -43,6 +45,18 @@ impl VolumeKeys for Api {
     }
 }
 
+impl Api {
+    /// The findings from the latest reports, so that `status` agrees with a `volume map --wait` that has just failed.
+    pub(super) fn missing_keys(&self) -> Vec<Stall> {
+        if self.leading().is_err() {
+            return Vec::new();
+        }
+        let reports = self.reports().conditions(REPORT_VALID);
+        let keys = reports.iter().filter_map(|(client, report)| Some((*client, report.volume_keys.as_ref()?)));
+        self.look(|state| keys.filter_map(|(client, keys)| locked_volumes(state, client, keys)).collect())
+    }
+}
+
 /// A client's report, cut to the size that the leader keeps.
 pub(super) fn bounded(mut report: pb::VolumeKeyReport) -> pb::VolumeKeyReport {
     report.fingerprints = report.fingerprints.into_iter().take(MAX_KEYS).collect();
@@ -58,5 +72,5 @@ pub(super) fn locked_volumes(state: &State, client: Component, report: &pb::Volu
     let related: Vec<String> = mapped.map(|volume| format!("volume {}", volume.name)).collect();
     let others = if report.locked > 1 { format!(" and {} more", report.locked - 1) } else { String::new() };
     let why = format!("cannot open {}{others}: {}", related.first()?, report.why);
-    Some(Stall { related, ..Stall::warning("volume key", state.component_label(client)?, why) })
+    Some(Stall { related, ..Stall::warning(FINDING, state.component_label(client)?, why) })
 }

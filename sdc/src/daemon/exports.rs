@@ -203,6 +203,12 @@ impl MappedVolumes {
         encrypted.filter_map(|one| Some((one.spec.id, self.keys.unwrap(&one.wrapped_key).err()?))).collect()
     }
 
+    /// Returns when a new map has made [`Self::locked`] differ from `known`. Cancel-safe.
+    pub(super) async fn locked_changed(&self, known: &BTreeMap<VolumeId, String>) {
+        let mut changes = self.changes.subscribe();
+        while self.locked() == *known && changes.changed().await.is_ok() {}
+    }
+
     /// The volume that a name speaks of.
     fn find(&self, name: &str) -> Option<Mapped> {
         let volumes = self.read();

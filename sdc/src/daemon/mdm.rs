@@ -298,7 +298,7 @@ pub(super) struct Reporting {
 }
 
 impl Reporting {
-    /// Reports health until `shutdown`: in turn, and at once when another server is missing, or is not any more.
+    /// Reports health until `shutdown`: in turn, and at once when the missing servers or the missing volume keys change.
     pub(super) async fn run(mut self, shutdown: Shutdown) {
         // An older leader does not say how often it wants one.
         let mut next = Duration::ZERO;
@@ -310,6 +310,7 @@ impl Reporting {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(next) => {}
                 Ok(()) = self.missing.changed() => {}
+                () = self.volumes.locked_changed(&locked) => {}
             }
             let missing = self.missing.borrow_and_update().clone();
             let before = std::mem::replace(&mut locked, self.volumes.locked());

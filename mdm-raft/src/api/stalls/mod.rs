@@ -12,7 +12,7 @@ use pflex_proto::pb;
 use tokio::time::MissedTickBehavior;
 
 use self::detector::{Detector, Sample};
-use super::Api;
+use super::{Api, volume_keys};
 use crate::{
     liveness::Stall,
     state::{
@@ -86,7 +86,8 @@ impl Api {
     }
 
     fn findings(&self) -> Vec<Stall> {
-        [self.reports().stalls(), self.failing_schedules()].concat()
+        let sampled = self.reports().stalls().into_iter().filter(|stall| stall.kind != volume_keys::FINDING);
+        sampled.chain(self.missing_keys()).chain(self.failing_schedules()).collect()
     }
 
     fn sample(&self, state: &State) -> Sample {
