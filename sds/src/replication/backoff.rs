@@ -1,24 +1,24 @@
-//! Pauses between attempts that keep failing: 1 s, doubling to 60 s, each shortened by up to a quarter at random, so that the
-//! groups of a device that is full do not all come back at the same moment.
+//! Exponential retry backoff: 1 s, doubling to 60 s. Jitter shortens each delay by up to a quarter, so that the PGs of
+//! a full device do not all retry at once.
 
 use std::time::Duration;
 
 use super::limits::{JOIN_RETRY, JOIN_RETRY_MOST};
 
-/// See the module.
+/// Counts consecutive failures.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Backoff {
     failures: u32,
 }
 
 impl Backoff {
-    /// One more failure: how long to wait. `jitter` is any of its values, at random.
+    /// Records a failure and returns the retry delay. `jitter` is uniformly random.
     pub(super) fn failed(&mut self, jitter: u16) -> Duration {
         let pause = self.doubled(JOIN_RETRY, JOIN_RETRY_MOST);
         pause - pause / 4 * u32::from(jitter) / u32::from(u16::MAX)
     }
 
-    /// The same with other bounds and to the millisecond.
+    /// Like `failed`, with the given bounds and no jitter.
     pub(super) fn doubled(&mut self, first: Duration, most: Duration) -> Duration {
         let pause = first.saturating_mul(1 << self.failures.min(16)).min(most);
         self.failures = self.failures.saturating_add(1);

@@ -1,6 +1,6 @@
-//! A backup: an in-sync copy that applies what the primary ordered.
+//! The secondary role: an in-sync replica that applies the writes ordered by the primary.
 //!
-//! In each epoch it first answers the primary's reconciliation (S1); writes are accepted once it was opened.
+//! In each epoch it first takes part in reconciliation (S1), and accepts writes only after `Open`.
 
 use std::collections::BTreeSet;
 
@@ -13,21 +13,21 @@ use super::message::Body;
 use super::planted::Bug;
 use super::types::{ChunkEntry, OrderedWrite, Round};
 
-/// See the module.
+/// The state of a secondary in one epoch.
 #[derive(Debug)]
 pub(super) struct Backup {
     primary: Member,
-    /// The primary's present attempt; what carries an older one was delayed in a broken connection.
+    /// The primary's current attempt. Messages with an older round are late arrivals from a broken connection.
     round: Round,
     opened: bool,
     /// The sequence received last (S4).
     received: Sequence,
     gap_told: Option<Sequence>,
     reserved: bool,
-    /// The primary holds this chunk to make it equal. Over with the next write of the chunk or the connection: what a
-    /// broken connection delivers late must not undo what came after.
+    /// The chunk that the primary has locked for a scrub repair. Cleared by the next write to the chunk or by a
+    /// reconnect, so that a late `Fix` from a broken connection cannot undo later writes.
     mending: Option<ChunkId>,
-    /// Places of which the primary of an epoch that is not open knows what this copy has.
+    /// Chunk stacks whose checksums were sent to the primary during reconciliation, until their delta arrives.
     compared: BTreeSet<ChunkId>,
 }
 
@@ -45,7 +45,7 @@ impl Backup {
         }
     }
 
-    /// Layers of this place stay as they are: an image of it may be under way, and says only in what they differed.
+    /// Returns whether a delta for this chunk stack may be in flight, in which case its layers must not be merged.
     pub(super) fn is_compared(&self, place: ChunkId) -> bool {
         self.mending == Some(place) || self.compared.contains(&place)
     }
@@ -58,16 +58,16 @@ impl Backup {
         self.primary
     }
 
-    /// Space was set aside that the end of this role should free.
+    /// Returns whether this role made space reservations, which must be released when it ends.
     pub(super) fn has_reserved(&self) -> bool {
         self.reserved
     }
 
-    /// A new connection starts with the primary's resends.
+    /// Resets per-connection state. The primary starts a new connection by resending writes.
     pub(super) fn reconnected<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         self.gap_told = None;
         self.mending = None;
-        // What became durable while the connection was down was not said, and the primary need not send anything (S14).
+        // `Durable` replies were lost while disconnected, and the primary may have nothing to resend (S14).
         if self.opened && base.is_writeback() {
             let (round, through) = (self.round, self.received);
             base.send_when_durable(cx, self.primary, Body::Durable { round, through });
@@ -75,7 +75,7 @@ impl Backup {
     }
 
     pub(super) fn on_message<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
-        // S4: a copy that could not apply a write answers nothing but that, until it has left.
+        // S4: a replica that failed to apply a write replies only `CannotApply` until it is removed.
         if base.failed {
             return base.send(cx, self.primary, Body::CannotApply);
         }
@@ -112,7 +112,7 @@ impl Backup {
                 base.send_when_durable(cx, self.primary, Body::Fixed { round, chunk });
             }
             Body::Open { round, last, operations } if round == self.round => {
-                // A second one is a resend: the table has moved on since.
+                // Ignore the table of a duplicate `Open`: the local table has changed since.
                 if !self.opened {
                     self.opened = true;
                     self.compared.clear();
@@ -158,7 +158,7 @@ impl Backup {
             Body::FetchBlocks { round, chunk, of, extent } if round == self.round && self.opened => {
                 cx.emit(Effect::ReadBlocks { round, chunk, of, extent });
             }
-            // Of another attempt, or what only a primary or joiner takes.
+            // From another round, or meant for a primary or joiner.
             Body::Collect { .. }
             | Body::SumsRequest { .. }
             | Body::Fix { .. }
@@ -205,7 +205,7 @@ impl Backup {
         let round = self.round;
         let sequence = write.version.sequence;
         if sequence <= self.received {
-            // A resend after a reconnect: what it wants is the acknowledgement.
+            // A resend after a reconnect only needs to be acknowledged again.
             return base.acknowledge(cx, self.primary, round, self.received);
         }
         // S4: a missing write is never skipped.
@@ -241,7 +241,7 @@ impl Backup {
     }
 }
 
-/// Answers `Collect` or `JoinStart`. What is listed is made durable first: the primary will count on it.
+/// Replies to `Collect` or `JoinStart` once everything listed is durable, because the primary relies on the list.
 pub(super) fn send_list<D: Clone>(
     base: &mut Base<D>,
     cx: &mut Cx<'_, D>,

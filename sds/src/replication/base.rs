@@ -1,4 +1,4 @@
-//! What every role of a replica has: identity, configuration, operation table, order, durability.
+//! State shared by all roles of a replica: identity, configuration, operation table, sequences and durability.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::types::{CoreConfig, EffectTicket, OperationSnapshot, OrderedWrite, Re
 use super::types::{Outcome, Refusal, Trees};
 use super::waits::Waits;
 
-/// One call's surroundings.
+/// The context of one call into the state machine.
 pub(super) struct Cx<'a, D> {
     pub(super) now: Time,
     pub(super) leases: &'a Leases,
@@ -32,7 +32,7 @@ impl<D> Cx<'_, D> {
     }
 }
 
-/// See the module.
+/// The replica state that persists across roles and epochs.
 #[derive(Debug)]
 pub(super) struct Base<D> {
     pub(super) id: PgId,
@@ -40,44 +40,44 @@ pub(super) struct Base<D> {
     pub(super) config: Option<CoreConfig>,
     pub(super) connected: Vec<Member>,
     pub(super) operations: Operations,
-    /// The highest sequence this copy applied or heard of.
+    /// The highest sequence that this replica has applied or seen.
     pub(super) last: Sequence,
-    /// The watermark: nothing at or below differs between in-sync copies (S1).
+    /// The watermark: in-sync replicas are identical up to this sequence (S1).
     pub(super) committed: Sequence,
-    /// The configurations that the watermark is about: those of this volatility id (S25). It changes when nobody who had
-    /// everything goes on, above all with a forced promotion (S12), and then the mark says nothing about the others.
+    /// The volatility id for which the watermark is valid (S25). The id changes when the PG continues without any
+    /// replica that had every write, notably after a forced promotion (S12); the watermark is then meaningless.
     pub(super) lineage: VolatilityId,
-    /// The highest sequence that the store remembers, or will before anything later. `last` may be above it: heard of, of a
-    /// write that was undone.
+    /// The highest sequence that the store has persisted, or will persist before any later change. `last` may be higher
+    /// if this replica only learned of a write that was rolled back.
     pub(super) floor: Sequence,
     /// The last ticket given to a store effect.
     pub(super) issued: EffectTicket,
-    /// Every store effect up to here is applied; only told in writeback pools (S14).
+    /// Every store effect up to here is applied in memory; reported only in writeback pools (S14).
     pub(super) held: EffectTicket,
     /// Every store effect up to here is durable.
     pub(super) durable: EffectTicket,
-    /// What waits for tickets to be durable.
+    /// Messages waiting for tickets to become durable.
     pub(super) gate: Gate<D>,
-    /// What waits for tickets to be held.
+    /// Messages waiting for tickets to be applied in memory.
     pub(super) held_gate: Gate<D>,
-    /// As primary, answer nothing before these are over (S6).
+    /// Leases that must end before this replica may serve as primary (S6).
     pub(super) waits: Waits,
-    /// A store effect failed: this copy applies nothing more until it joins anew (S4).
+    /// A store effect failed, and this replica applies nothing until its next resync (S4).
     pub(super) failed: bool,
-    /// It failed for want of space.
+    /// The failure was for lack of space.
     pub(super) no_space: bool,
-    /// In this life it was equal to the others in sync once.
+    /// This incarnation has completed a reconciliation or a resync.
     pub(super) in_line: bool,
-    /// `failed`, because this copy came back without writes that are committed (S26).
+    /// `failed` is set because this replica restarted without committed writes (S26).
     pub(super) behind: bool,
     /// The random number of the last tick.
     pub(super) jitter: u16,
     pub(super) last_round: Round,
-    /// Of volumes that have layers above 0.
+    /// The volume trees that have layers above 0.
     pub(super) trees: Arc<Trees>,
-    /// Room for blocks of such layers that this copy has promised (L14).
+    /// This replica's block reservations for those layers (L14).
     pub(super) promises: Promises,
-    /// Blocks of a place by which copies may differ at most (L9).
+    /// Maximum blocks of a chunk stack by which replicas may differ (L9).
     pub(super) apart: u32,
     pub(super) planted: Planted,
 }
@@ -87,17 +87,17 @@ impl<D: Clone> Base<D> {
         self.config.as_ref().map_or(Epoch(0), |config| config.epoch)
     }
 
-    /// S11: the MDM does not know yet that this primary answers.
+    /// Returns whether the MDM has yet to commit this epoch's activation (S11).
     pub(super) fn is_to_be_activated(&self) -> bool {
         !self.planted.is(Bug::AnswerUnactivated) && self.config.as_ref().is_some_and(|config| config.to_activate)
     }
 
-    /// S14: acknowledged is what every in-sync copy holds.
+    /// Returns whether writes are acknowledged once they are in memory on every in-sync replica (S14).
     pub(super) fn is_writeback(&self) -> bool {
         self.config.as_ref().is_some_and(|config| config.writeback)
     }
 
-    /// S2: a membership names one life of a device.
+    /// Returns whether `a` and `b` are the same incarnation of the same device (S2).
     pub(super) fn same(&self, a: Member, b: Member) -> bool {
         a == b || (self.planted.is(Bug::AcceptOldIncarnation) && a.device == b.device)
     }
@@ -116,12 +116,12 @@ impl<D: Clone> Base<D> {
         self.issued
     }
 
-    /// No new write gets a sequence at or below: what this copy says of itself.
+    /// Returns the highest sequence to report to the primary. New writes get higher ones.
     pub(super) fn highest(&self) -> Sequence {
         self.last.max(self.committed)
     }
 
-    /// This copy has everything that those in sync have.
+    /// Records that this replica has caught up with the in-sync set.
     pub(super) fn is_in_line(&mut self) {
         self.lineage = self.volatility();
         self.in_line = true;
@@ -131,8 +131,9 @@ impl<D: Clone> Base<D> {
         self.config.as_ref().map(|config| config.volatility).unwrap_or_default()
     }
 
-    /// Replaces the operation table, in memory and in the store, and with it the watermark and what sequences were given: a
-    /// mark that stands above what the copies remember after a restart would hide what they order next (S25).
+    /// Replaces the operation table in memory and in the store, and persists the watermark and the highest sequence
+    /// with it. A watermark above the sequences that replicas remember after a restart would hide their next writes
+    /// (S25).
     pub(super) fn replace_operations(&mut self, cx: &mut Cx<'_, D>, operations: OperationSnapshot) {
         self.operations.replace(&operations);
         let (ticket, last) = (self.ticket(), self.last);
@@ -141,7 +142,7 @@ impl<D: Clone> Base<D> {
         cx.emit(Effect::ReplaceOperations { ticket, operations, watermark, last });
     }
 
-    /// Nothing is here any more, so nothing is known to be equal to other copies'.
+    /// Resets the watermark and the operation table after the replica's data was deleted.
     pub(super) fn emptied(&mut self) {
         self.committed = Sequence(0);
         self.floor = Sequence(0);
@@ -152,20 +153,20 @@ impl<D: Clone> Base<D> {
         Message { from: self.own, to, pg: self.id, epoch: self.epoch(), body }
     }
 
-    /// Nothing is sent into a broken connection: what matters is sent again when it is back.
+    /// Sends a message, or drops it if `to` is disconnected. Essential messages are resent after a reconnect.
     pub(super) fn send(&self, cx: &mut Cx<'_, D>, to: Member, body: Body<D>) {
         if self.is_connected(to) {
             cx.emit(Effect::Send(self.message(to, body)));
         }
     }
 
-    /// Sends once everything that was asked of the store so far is durable.
+    /// Sends a message once all store effects emitted so far are durable.
     pub(super) fn send_when_durable(&mut self, cx: &mut Cx<'_, D>, to: Member, body: Body<D>) {
         self.gate.push(self.issued, to, body);
         self.open_gate(cx);
     }
 
-    /// Acknowledges a write of this stream: when it is durable, in a writeback pool when it is held (S14).
+    /// Acknowledges writes once they are durable, or in a writeback pool once they are in memory (S14).
     pub(super) fn acknowledge(&mut self, cx: &mut Cx<'_, D>, to: Member, round: Round, through: Sequence) {
         if !self.is_writeback() {
             return self.send_when_durable(cx, to, Body::WriteAck { round, through });
@@ -174,7 +175,7 @@ impl<D: Clone> Base<D> {
         self.send_when_durable(cx, to, Body::Durable { round, through });
     }
 
-    /// What waits belongs to an epoch or attempt that is over.
+    /// Discards the queued messages of an epoch or round that has ended.
     pub(super) fn clear_gates(&mut self) {
         self.gate.clear();
         self.held_gate.clear();
@@ -189,18 +190,18 @@ impl<D: Clone> Base<D> {
         }
     }
 
-    /// A chunk here gets this version otherwise than by a write: no later write may bear its sequence (S4), not even if
-    /// the epoch that brought it was never opened.
+    /// Notes a version received in a delta. No later write may reuse its sequence (S4), even if the epoch that sent it
+    /// never finishes reconciliation.
     pub(super) fn has_seen(&mut self, version: Option<Version>) {
         self.last = self.last.max(version.map(|version| version.sequence).unwrap_or_default());
     }
 
-    /// Applies an ordered write here: to the operation table now, to the store by an effect.
+    /// Records an ordered write in the operation table and emits the effect that applies it to the store.
     pub(super) fn apply(&mut self, cx: &mut Cx<'_, D>, write: OrderedWrite<D>) -> EffectTicket {
         self.operations.record(&write);
         self.last = self.last.max(write.version.sequence);
         self.floor = self.floor.max(write.version.sequence);
-        // L14: the room that was promised for it is its own now.
+        // L14: release the write's reservation so that the write can use the space.
         if let Some(blocks) = write.room.and_then(|ask| self.promises.take(ask)) {
             cx.emit(Effect::ReleaseBlocks { blocks: Some(blocks) });
         }

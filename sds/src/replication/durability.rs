@@ -1,8 +1,9 @@
-//! What a primary of a writeback pool has answered, or may answer, before it is durable everywhere (S14).
+//! Tracks the writes that a writeback primary may acknowledge before they are durable everywhere (S14).
 //!
-//! In such a pool a write is answered when every in-sync copy holds it in memory. The watermark (S1) follows later: it
-//! says *durable* in both kinds of pools, because it is persisted and must be true after every copy has lost its memory.
-//! A FLUSH waits until the watermark has reached what was ordered when it came, a FUA write until it has reached itself.
+//! A writeback pool acknowledges a write once every in-sync replica has it in memory. The watermark (S1) follows later.
+//! It means *durable* in both kinds of pool, because it is persisted and must hold after all replicas lose their
+//! memory. A FLUSH waits until the watermark covers everything ordered before it; a FUA write waits until the watermark
+//! covers it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,15 +17,15 @@ use super::types::{EffectTicket, RequestId};
 pub(super) enum Waiter {
     /// A FLUSH.
     Flush,
-    /// A FUA write that every copy holds: ordered, so it goes on whatever becomes of the request.
+    /// A FUA write that every replica has in memory. It is ordered, so it proceeds even if the request fails.
     Fua(Version),
 }
 
-/// See the module. Empty in a `sync` pool.
+/// Writes that are not yet durable, and the requests waiting for them. Empty in a `sync` pool.
 #[derive(Debug, Default)]
 pub(super) struct Durability {
-    /// Ordered and not known to be durable everywhere, in order. Bounded by the journal's space here: a change beyond it
-    /// is not held (`Event::Held`), so not answered, and then the window of writes in flight is full.
+    /// Ordered writes not known to be durable everywhere, in order. Bounded by local journal space: beyond it the
+    /// driver withholds `Event::Held`, so acknowledgements stop and the in-flight window fills up.
     volatile: VecDeque<(Sequence, EffectTicket)>,
     waiting: BTreeMap<(Sequence, RequestId), Waiter>,
 }
@@ -34,7 +35,8 @@ impl Durability {
         self.volatile.push_back((sequence, ticket));
     }
 
-    /// The watermark: the prefix that is durable here, and on the others as `elsewhere` says.
+    /// Drops the writes that are durable locally and, per `elsewhere`, on all other replicas. Returns the new watermark
+    /// if it advanced.
     pub(super) fn advance(&mut self, durable: EffectTicket, elsewhere: impl Fn(Sequence) -> bool) -> Option<Sequence> {
         let mut reached = None;
         while let Some((sequence, _)) =
@@ -46,7 +48,7 @@ impl Durability {
         reached
     }
 
-    /// False: too many wait already.
+    /// Queues a request until the watermark reaches `through`. Returns `false` if the queue is full.
     pub(super) fn wait(&mut self, through: Sequence, request: RequestId, waiter: Waiter) -> bool {
         let room = self.waiting.len() < MAX_FLUSHES;
         if room {
@@ -55,7 +57,7 @@ impl Durability {
         room
     }
 
-    /// The next one that waits for nothing above this.
+    /// Removes and returns the next request that the watermark `through` satisfies.
     pub(super) fn release(&mut self, through: Sequence) -> Option<(RequestId, Waiter)> {
         let (&(sequence, request), _) = self.waiting.first_key_value()?;
         if sequence > through {
@@ -64,7 +66,7 @@ impl Durability {
         self.waiting.remove(&(sequence, request)).map(|waiter| (request, waiter))
     }
 
-    /// Everything ordered before is durable everywhere (S1), or this copy is primary no more.
+    /// Clears all state and returns the waiting requests. Called when the epoch ends or the primary fails.
     pub(super) fn end(&mut self) -> impl Iterator<Item = (RequestId, Waiter)> + use<> {
         self.volatile.clear();
         std::mem::take(&mut self.waiting).into_iter().map(|((_, request), waiter)| (request, waiter))

@@ -1,8 +1,8 @@
-//! What a placement group's replica wants done. The driver carries effects out in the order they are emitted.
+//! Outputs of the replica state machine. The driver executes effects in the order they are emitted.
 //!
-//! Persist-before-send: a `Send` or `Reply` may always go at once, because the core emits it only after the durability
-//! it depends on was reported. Effects with a [`EffectTicket`] change the store and are answered by `Event::Durable`.
-//! A store read sees every change emitted before it.
+//! Persist-before-send: a `Send` or `Reply` may always go out immediately, because it is emitted only after the changes
+//! it depends on were reported durable. Effects with an [`EffectTicket`] change the store and are completed by
+//! `Event::Durable`. A store read sees every change emitted before it.
 
 use std::sync::Arc;
 
@@ -21,168 +21,170 @@ pub enum Effect<D> {
     /// Apply a write: data, chunk version and operation record in one atomic step. After a crash each chunk holds
     /// exactly a prefix of its writes, with the operation records of exactly that prefix (S4, S7).
     Apply {
-        /// Its place.
+        /// The position in the store's order.
         ticket: EffectTicket,
         /// The write.
         write: OrderedWrite<D>,
-        /// Of zeros in a layer above 0: what its volume sees, so that they are noted over data only. None: always.
+        /// For zeroing above layer 0: the volume's view, so that zero markers are stored only over data. With `None`,
+        /// they are always stored.
         view: Option<Arc<View>>,
-        /// Persist along with it: nothing at or below this differs between in-sync copies (S1). A hint that may be
-        /// written later or never.
+        /// The watermark, up to which in-sync replicas are identical (S1). A hint to persist with the write; the store
+        /// may do so later or never.
         watermark: Sequence,
     },
-    /// Make a chunk of an in-sync copy equal to the primary's: blocks, version and the chunk's operation records
-    /// (which replace all that this chunk had) in one atomic step; a crash leaves all of it or nothing (S1, S7).
+    /// Make a secondary's chunk equal to the primary's. Writes the blocks and the version, and replaces the chunk's
+    /// operation records, in one crash-atomic step (S1, S7).
     FixChunk {
-        /// Its place.
+        /// The position in the store's order.
         ticket: EffectTicket,
         /// The chunk; created when missing.
         chunk: ChunkId,
-        /// Version none: remove the chunk.
+        /// The delta. A version of `None` deletes the chunk.
         image: ChunkImage<D>,
         /// All operation records of this chunk.
         operations: Vec<OperationEntry>,
     },
-    /// Mark a joiner's chunk unsynced: it lists without a version until `SetVersion` (S10). Created when missing.
+    /// Mark a joiner's chunk unsynced, creating it if missing. It is listed without a version until `SetVersion` (S10).
     MarkUnsynced {
-        /// Its place.
+        /// The position in the store's order.
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
     },
-    /// Change blocks of an unsynced chunk. Need not be atomic. Zeros are noted whether or not anything is below: it may come later.
+    /// Write blocks of an unsynced chunk; need not be atomic. Zero markers are always stored, because the data they
+    /// hide may arrive later.
     WriteBlocks {
-        /// Its place.
+        /// The position in the store's order.
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
-        /// The blocks. Its version is of no account.
+        /// The blocks. The image's version is ignored.
         image: ChunkImage<D>,
     },
-    /// The chunk now equals the primary's at this version; it is no longer unsynced.
+    /// Set the version of a chunk that equals the primary's, and clear its unsynced mark.
     SetVersion {
-        /// Its place.
+        /// The position in the store's order.
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
-        /// None: remove the chunk.
+        /// The version; `None` deletes the chunk.
         version: Option<Version>,
     },
     /// Replace this placement group's operation table and its watermark (which may fall), atomically.
     ReplaceOperations {
-        /// Its place.
+        /// The position in the store's order.
         ticket: EffectTicket,
         /// The new table.
         operations: OperationSnapshot,
-        /// The new watermark, of the present configuration's lineage (S25).
+        /// The new watermark, valid for the current configuration's volatility id (S25).
         watermark: Sequence,
-        /// Sequences up to this one may have been given: a life to come begins above it (S4, S25).
+        /// Sequences up to this one may have been assigned; a later incarnation starts above it (S4, S25).
         last: Sequence,
     },
-    /// Remember that everything up to this sequence is durable on every in-sync copy. No write carries it, because none
-    /// comes: persisted soon, so that a copy that lost the last writes is noticed (S26), or never.
+    /// Persist the watermark soon, best effort, when there is no write to carry it. This lets a replica that lost its
+    /// last writes be detected (S26).
     NoteWatermark {
         /// The watermark.
         watermark: Sequence,
     },
     /// Accept changes again after a `StoreFailed`: everything emitted before this and not yet done is dropped.
     ClearFailure {
-        /// Its place.
+        /// The position in the store's order.
         ticket: EffectTicket,
     },
     /// Read for a client; answered by `ReadDone`.
     Read {
-        /// Which.
+        /// The client request.
         request: RequestId,
         /// The chunk.
         chunk: ChunkId,
-        /// What the volume sees; none: layer 0 is all there is.
+        /// The volume's view of the layers; `None` if there is only layer 0.
         view: Option<Arc<View>>,
-        /// Where.
+        /// The byte range.
         extent: Extent,
     },
     /// Read the edge blocks of an unaligned write and merge its bytes in; answered by `Merged` (S15). The driver still
-    /// has the request's own bytes. The core lets no other write to this chunk in meanwhile.
+    /// has the request's own bytes. Other writes to this chunk wait meanwhile.
     Merge {
-        /// Which.
+        /// The client request.
         request: RequestId,
         /// The chunk.
         chunk: ChunkId,
         /// As in `Read`.
         view: Option<Arc<View>>,
-        /// As the client sent it.
+        /// The client's unaligned byte range.
         extent: Extent,
-        /// What the client sent.
+        /// The client's data.
         data: D,
     },
     /// List this placement group's chunks with a version above the sequence, or all of them, and in both cases all
     /// unsynced ones; answered by `Listed`.
     ListVersions {
-        /// Which.
+        /// The attempt.
         round: Round,
-        /// None: all.
+        /// List only chunks above this sequence; `None` lists all.
         above: Option<Sequence>,
     },
     /// Read a chunk's block checksums; answered by `SumsRead`.
     ReadSums {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// By which layers count as one; none: there is layer 0 alone.
+        /// The tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
     },
     /// Read the chunk's version and those blocks whose checksums differ from these, a mebibyte of them at most; answered by
     /// `DifferenceRead`. A driver that limits resync memory delays these.
     ReadDifference {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The other copy's.
+        /// The other replica's checksums.
         theirs: Sums,
     },
-    /// Look which blocks cannot be read; answered by `UnreadableFound`.
+    /// Find the unreadable blocks in a range; answered by `UnreadableFound`.
     FindUnreadable {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// As in `ReadSums`: blocks are looked for in every living layer.
+        /// As in `ReadSums`. Every live layer is checked.
         tree: Option<Arc<Tree>>,
-        /// Whole blocks of it.
+        /// A block-aligned range of the chunk.
         extent: Extent,
     },
-    /// Read blocks for another copy; answered by `BlocksRead`.
+    /// Read blocks for another replica; answered by `BlocksRead`.
     ReadBlocks {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// In which layer.
+        /// The layer to read.
         of: Living,
-        /// Whole blocks of it.
+        /// A block-aligned range of the chunk.
         extent: Extent,
     },
-    /// Put blocks back that could not be read. Nothing happens, and that is no failure, if the chunk has another version
-    /// by now, or if these are not the bytes whose checksums this copy has (S13).
+    /// Rewrite unreadable blocks. Succeeds without doing anything if the chunk's version has changed or the data does
+    /// not match the locally stored checksums (S13).
     Repair {
-        /// Its place.
+        /// The position in the store's order.
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
-        /// In which layer.
+        /// The layer to repair.
         of: Living,
-        /// The chunk's version, here and at the copy that the bytes are from.
+        /// The chunk's version, both here and on the replica that supplied the data.
         version: Version,
-        /// Whole blocks of it.
+        /// A block-aligned range of the chunk.
         extent: Extent,
-        /// Their bytes.
+        /// The data.
         data: D,
     },
-    /// Read a whole chunk, each block against its checksum; answered by `Verified`.
+    /// Read a whole chunk and verify each block's checksum; answered by `Verified`.
     Verify {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
@@ -193,63 +195,63 @@ pub enum Effect<D> {
     Scrubbed {
         /// The chunk.
         chunk: ChunkId,
-        /// How it ended.
+        /// The scrub result.
         outcome: ScrubOutcome,
     },
-    /// For a person: these bytes cannot be read here, and no other in-sync copy has them.
+    /// Report to the operator that no in-sync replica can read this range.
     Unreadable {
         /// The chunk.
         chunk: ChunkId,
-        /// Which bytes of it.
+        /// The unreadable byte range.
         extent: Extent,
     },
-    /// Set space aside for a chunk until it is created or `ReleaseReservations`; answered by `Reserved` (S4).
+    /// Reserve space for a chunk until it is created or `ReleaseReservations`; answered by `Reserved` (S4).
     Reserve {
         /// The chunk.
         chunk: ChunkId,
-        /// It may have space that is kept spare.
+        /// The reservation may use spare space.
         spare: bool,
     },
-    /// Free what `Reserve` set aside for this chunk, if it was not used.
+    /// Release this chunk's reservation if it is unused.
     Unreserve {
         /// The chunk.
         chunk: ChunkId,
     },
-    /// Free what `Reserve` set aside for this placement group and was not used.
+    /// Release all unused chunk reservations of this PG.
     ReleaseReservations,
-    /// Promise room for blocks of layers above 0 (L14); answered by `BlocksReserved`.
+    /// Reserve block slots in layers above 0 (L14); answered by `BlocksReserved`.
     ReserveBlocks {
-        /// Which question.
+        /// The reservation id.
         ask: Ask,
-        /// How many.
+        /// The number of blocks.
         blocks: u32,
         /// As in `Reserve`.
         spare: bool,
     },
-    /// Take promises of `ReserveBlocks` back: of what comes next, or of what is given up.
+    /// Release slots from `ReserveBlocks`, either for the write that follows or because their write was abandoned.
     ReleaseBlocks {
-        /// How many; none: all of this placement group.
+        /// The number of blocks; `None` releases all of this PG's.
         blocks: Option<u32>,
     },
     /// Send to `message.to`. Dropped when no connection to that member is up.
     Send(Message<D>),
     /// Answer a client.
     Reply {
-        /// Which.
+        /// The client request.
         request: RequestId,
-        /// With what.
+        /// The result.
         outcome: Outcome<D>,
     },
-    /// Ask the MDM; the driver retries until it is committed or refused for good, under one exactly-once sequence.
-    /// Several groups' proposals go in one call.
+    /// Send a proposal to the MDM. The driver retries under one exactly-once sequence number until it is committed or
+    /// definitively rejected, and batches the proposals of several PGs.
     Propose(Proposal),
     /// A newer epoch was seen: get the configuration.
     FetchConfig {
         /// The placement group.
         pg: PgId,
-        /// At least this one.
+        /// The minimum epoch to fetch.
         at_least: Epoch,
     },
-    /// The epoch changed while leases are needed: ask the peers for fresh grants now instead of at the next second.
+    /// Request fresh leases for the new epoch immediately instead of at the next periodic renewal.
     RenewLeases,
 }

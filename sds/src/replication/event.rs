@@ -1,5 +1,5 @@
-//! What happens to a placement group's replica. The driver turns packets, completions and timers into these, one at a
-//! time; it decides nothing.
+//! Inputs of the replica state machine. The driver translates packets, I/O completions and timers into events, one at a
+//! time, and makes no decisions itself.
 
 use std::sync::Arc;
 
@@ -17,43 +17,44 @@ use super::types::{
 pub struct ClientWrite<D> {
     /// The driver's handle for the answer.
     pub request: RequestId,
-    /// The epoch the client believes in (S9).
+    /// The client's epoch for this PG (S9).
     pub epoch: Epoch,
-    /// Whose operation.
+    /// The client that issued the write.
     pub client: ClientKey,
-    /// The same on every resend (S7).
+    /// The operation id, which is the same on every resend (S7).
     pub operation: OperationId,
-    /// Below this the client never resends.
+    /// The client never resends operations below this id.
     pub low_water: OperationId,
-    /// The chunk of layer 0, whichever layer is written.
+    /// The chunk stack, identified by its layer 0 chunk regardless of the layer written.
     pub chunk: ChunkId,
-    /// What the volume writes and sees; the default without layers.
+    /// The volume's writable layer and view; the default value for a volume without layers.
     pub head: Head,
-    /// Where; whole blocks unless `merge` is set.
+    /// The byte range; block-aligned unless `merge` is set.
     pub extent: Extent,
-    /// What.
+    /// Data or zeros.
     pub kind: WriteKind<D>,
-    /// The extent does not end on block edges: the primary reads and merges the edge blocks first (S15).
+    /// The extent is not block-aligned, so the primary does a read-modify-write of the edge blocks (S15).
     pub merge: bool,
-    /// The local store has no such chunk yet, so every other copy reserves space before the write is ordered (S4). Of a layer above
-    /// 0: the layer may lack some of the blocks, and every copy is asked for them, this one too (L14).
+    /// Space must be reserved before the write is ordered. In layer 0: the local store lacks the chunk, so every
+    /// secondary reserves one (S4). In a higher layer: some blocks may be new, so every replica, including the primary,
+    /// reserves block slots (L14).
     pub creates_chunk: bool,
-    /// That may be space which is kept spare: a file system in a full pool needs a little to delete anything.
+    /// The reservation may use spare space, because a file system in a full pool needs some to delete anything.
     pub spare: bool,
-    /// Answered only when it is durable on every in-sync copy, in a writeback pool too (S14).
+    /// Reply only when the write is durable on every in-sync replica, even in a writeback pool (S14).
     pub fua: bool,
     /// See [`OrderedWrite::trace`](super::OrderedWrite::trace).
     pub trace: Option<TraceBytes>,
 }
 
-/// A FLUSH that was admitted: for groups of writeback pools only.
+/// An admitted FLUSH. Only PGs of writeback pools receive these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClientFlush {
     /// The driver's handle for the answer.
     pub request: RequestId,
-    /// The epoch the client believes in (S9).
+    /// The client's epoch for this PG (S9).
     pub epoch: Epoch,
-    /// What its writes were acknowledged with (S14).
+    /// The volatility id under which the client's writes were acknowledged (S14).
     pub volatility: VolatilityId,
 }
 
@@ -62,30 +63,29 @@ pub struct ClientFlush {
 pub struct ClientRead {
     /// The driver's handle for the answer.
     pub request: RequestId,
-    /// The epoch the client believes in (S9).
+    /// The client's epoch for this PG (S9).
     pub epoch: Epoch,
-    /// The chunk of layer 0.
+    /// The chunk stack, identified by its layer 0 chunk.
     pub chunk: ChunkId,
-    /// What the volume sees; the default without layers.
+    /// The volume's view of the layers; the default value for a volume without layers.
     pub head: Head,
-    /// Where.
+    /// The byte range.
     pub extent: Extent,
 }
 
 /// One input of [`super::Pg::handle`].
 #[derive(Clone, Debug)]
 pub enum Event<D> {
-    /// The MDM's configuration, and which live replicas are not in it (they may join). Sent again with the same epoch
-    /// when only the joiners changed; those of one epoch come in the order in which they changed. Older epochs are
-    /// ignored.
+    /// The MDM's configuration, and the live replicas outside it that may join. Repeated with the same epoch, in order,
+    /// when only the joiners change. Older epochs are ignored.
     Config {
         /// The configuration.
         config: CoreConfig,
         /// Live replicas outside `in_sync`, with the incarnation they registered.
         joiners: Vec<Member>,
     },
-    /// The trees of volumes with layers, as the map has them. Before the configurations of the same map: whoever leads by those
-    /// compares copies by these (L5, L11).
+    /// The layer trees from the cluster map. Must precede the `Config` events of the same map, because a new primary
+    /// compares replicas using these trees (L5, L11).
     Trees(Arc<Trees>),
     /// A client's write.
     Write(ClientWrite<D>),
@@ -93,151 +93,152 @@ pub enum Event<D> {
     Read(ClientRead),
     /// A client's FLUSH.
     Flush(ClientFlush),
-    /// Discard a write unless it is ordered already: its session or token is void (S9, S20). Answered `Cancelled`.
+    /// Discards a write whose session or token became invalid, unless it is already ordered (S9, S20). The client gets
+    /// `Cancelled`.
     Cancel {
-        /// Which.
+        /// The write to discard.
         request: RequestId,
     },
-    /// The answer to `Effect::Merge`: the write, grown to whole blocks.
+    /// Completes `Effect::Merge` with the write extended to whole blocks.
     Merged {
-        /// Which.
+        /// The client request.
         request: RequestId,
-        /// Whole blocks; none when the store could not read the edges.
+        /// The aligned extent and its data; `None` if the store could not read the edge blocks.
         merged: Option<(Extent, D)>,
     },
-    /// Every store effect up to this ticket is applied: reads see it, and only the loss of this process or of its device
-    /// can undo it. Cumulative; what is durable is held. Used in writeback pools only (S14); a driver gives it late to
-    /// hold back whoever writes faster than the disk.
+    /// Every store effect up to this ticket is applied in memory: reads see it, and only losing the process or the
+    /// device can undo it. Cumulative, and implied by `Durable`. Used only in writeback pools (S14), where the driver
+    /// delays it to throttle clients that write faster than the disk.
     Held {
-        /// The last one of the prefix.
+        /// The last applied ticket.
         through: EffectTicket,
     },
     /// Every store effect up to this ticket is durable. Cumulative.
     Durable {
-        /// The last one of the prefix.
+        /// The last durable ticket.
         through: EffectTicket,
     },
-    /// The store could not carry out the effect of this ticket, and carries out none after it for this placement
-    /// group until `Effect::ClearFailure` (S4). It never reports the ticket or a later one durable. Of an effect that was not
-    /// carried out at all this is the next event there is: what is read of the store from then on lacks it, and a core that
-    /// did not know would fill a joiner with that.
+    /// The store failed to execute this ticket, and executes no later one of this PG until `Effect::ClearFailure` (S4).
+    /// Neither this ticket nor a later one is ever reported durable. If the effect was not applied at all, this must be
+    /// the very next event: later store reads lack the effect, and the primary would otherwise resync a joiner from
+    /// them.
     StoreFailed {
-        /// The first one that failed.
+        /// The first failed ticket.
         ticket: EffectTicket,
-        /// For want of space, and nothing else.
+        /// Lack of space was the only cause.
         no_space: bool,
     },
-    /// The answer to `Effect::Read`; none: unreadable.
+    /// Completes `Effect::Read`.
     ReadDone {
-        /// Which.
+        /// The client request.
         request: RequestId,
-        /// The bytes.
+        /// The data; `None` if it is unreadable.
         data: Option<D>,
     },
     /// The answer to `Effect::ListVersions`.
     Listed {
-        /// Which.
+        /// The attempt.
         round: Round,
         /// The chunks asked for, in any order.
         entries: Vec<ChunkEntry>,
     },
     /// The answer to `Effect::ReadSums`.
     SumsRead {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// Its checksums.
+        /// The chunk's block checksums.
         sums: Sums,
     },
     /// The answer to `Effect::ReadDifference`.
     DifferenceRead {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// The version and the differing blocks; none: unreadable.
+        /// The version and the differing blocks; `None` if they are unreadable.
         image: Option<ChunkImage<D>>,
     },
     /// The answer to `Effect::FindUnreadable`.
     UnreadableFound {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// Its version; none: unsynced, or there is no such chunk.
+        /// The chunk's version; `None` if the chunk is unsynced or absent.
         version: Option<Version>,
         /// The blocks that cannot be read, in rising order.
         blocks: Vec<LayerBlock>,
     },
     /// The answer to `Effect::ReadBlocks`.
     BlocksRead {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// In which layer.
+        /// The layer that was read.
         of: Living,
-        /// Which blocks.
+        /// The blocks that were read.
         extent: Extent,
-        /// The version of the chunk that the bytes are of.
+        /// The chunk version that the data belongs to.
         version: Option<Version>,
-        /// Their bytes; none: unreadable here as well.
+        /// The data; `None` if it is unreadable on this replica too.
         data: Option<D>,
     },
-    /// Read this chunk on every copy and compare them; answered by `Effect::Scrubbed`.
+    /// Reads this chunk on every replica and compares the results; answered by `Effect::Scrubbed`.
     Scrub {
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// The copies seemed to differ before (`ScrubOutcome::Suspect`).
+        /// An earlier scrub already found a mismatch (`ScrubOutcome::Suspect`).
         confirmed: bool,
     },
     /// The answer to `Effect::Verify`.
     Verified {
-        /// Which attempt.
+        /// The attempt.
         round: Round,
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// What was found.
+        /// The verification result.
         verified: VerifiedChunk,
     },
     /// The answer to `Effect::Reserve`.
     Reserved {
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// Whether there is room for it.
+        /// Whether the space was reserved.
         granted: bool,
     },
     /// The answer to `Effect::ReserveBlocks`.
     BlocksReserved {
-        /// Which question.
+        /// The reservation id.
         ask: Ask,
-        /// Whether there is room.
+        /// Whether the space was reserved.
         granted: bool,
     },
-    /// From another copy. `from` in the message is already checked against the connection it came on.
+    /// A message from another replica. The driver has checked its `from` against the connection it arrived on.
     Message(Message<D>),
-    /// A connection to this life of a peer is up: what is sent from now on arrives in order or the connection breaks.
+    /// A connection to this incarnation of a peer is up. Messages arrive in order until the connection breaks.
     PeerConnected(Member),
-    /// That connection broke: what was sent on it may be lost. Comes before the next `PeerConnected` of that member.
+    /// The connection to a peer broke, and messages may be lost. Precedes that peer's next `PeerConnected`.
     PeerDisconnected(Member),
-    /// The MDM refused the proposal for good: it can never commit. A proposal that commits shows as a `Config`.
+    /// The MDM rejected the proposal, which can never commit. A committed proposal arrives as a `Config` instead.
     ProposalRejected {
-        /// The epoch it expected.
+        /// The epoch that the proposal expected.
         expected_epoch: Epoch,
     },
-    /// The MDM has committed that the primary of this epoch answers (S11).
+    /// The MDM has committed the activation of this epoch, so its primary may serve (S11).
     Activated {
         /// The epoch.
         epoch: Epoch,
     },
-    /// The device has dropped all it had of the group, because that belongs elsewhere: this copy is empty.
+    /// The device deleted its stale replica of this PG, which is placed elsewhere. This replica is empty.
     Emptied,
-    /// The primary may copy one chunk more to a joiner, after [`super::Demand::wants`]; void if it has nothing to copy.
+    /// Lets the primary resync one more chunk, in response to [`super::Demand::wants`]. Ignored if there is no resync.
     SyncPermit,
     /// Time has passed; at least every `limits::TICK`.
     Tick {
-        /// Random: spreads what is tried again.
+        /// A random value for retry jitter.
         jitter: u16,
     },
 }

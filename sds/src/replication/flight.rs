@@ -1,7 +1,7 @@
 //! The ordered writes of a primary that are not yet committed, in order.
 //!
-//! Invariant: their sequences have no gaps, so a sequence is found by subtraction. A count per chunk answers "does
-//! this overlap an uncommitted write?" in the common case without a walk.
+//! Invariant: their sequences have no gaps, so an entry is found by subtraction. A count per chunk lets most overlap
+//! checks skip scanning the window.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -11,19 +11,19 @@ use super::layering::InPlace;
 use super::limits::MAX_IN_FLIGHT;
 use super::types::{EffectTicket, Extent, OrderedWrite, RequestId};
 
-/// One of them.
+/// An ordered, uncommitted write.
 #[derive(Debug)]
 pub(super) struct InFlight<D> {
     pub(super) write: OrderedWrite<D>,
-    /// Durable on the primary when the store says so of this ticket.
+    /// The write is durable on the primary once the store reports this ticket.
     pub(super) ticket: EffectTicket,
-    /// Who waits: the request that was ordered, and resends of it.
+    /// The original request and its resends.
     pub(super) waiting: Vec<RequestId>,
-    /// Its answer waits until it is durable everywhere (S14).
+    /// The reply waits until the write is durable on all replicas (S14).
     pub(super) fua: bool,
 }
 
-/// See the module.
+/// The primary's window of in-flight writes.
 #[derive(Debug)]
 pub(super) struct Flight<D> {
     window: VecDeque<InFlight<D>>,
@@ -73,7 +73,7 @@ impl<D> Flight<D> {
         Some(first)
     }
 
-    /// Takes back an answered entry's list for the next write.
+    /// Keeps a completed write's waiter list for reuse.
     pub(super) fn recycle(&mut self, mut waiting: Vec<RequestId>) {
         if self.spare.len() < MAX_IN_FLIGHT {
             waiting.clear();
@@ -86,12 +86,12 @@ impl<D> Flight<D> {
         self.window.get_mut(usize::try_from(sequence.0.checked_sub(first.0)?).ok()?)
     }
 
-    /// The entries after a sequence, in order.
+    /// Returns the entries after `sequence`, in order.
     pub(super) fn after(&self, sequence: Sequence) -> impl Iterator<Item = &InFlight<D>> {
         self.window.iter().skip_while(move |entry| entry.write.version.sequence <= sequence)
     }
 
-    /// Whether a write of this chunk is uncommitted.
+    /// Returns whether `chunk` has an uncommitted write.
     pub(super) fn has(&self, chunk: ChunkId) -> bool {
         self.per_chunk.contains_key(&chunk)
     }
@@ -100,8 +100,8 @@ impl<D> Flight<D> {
         self.per_chunk.get(&chunk).copied()
     }
 
-    /// The last uncommitted write that touches the extent, in whatever layer: one that is ordered may have gone to the layer below
-    /// a moment before the volume got another (S5, L8). `only`: the simulator looks at one layer alone.
+    /// Returns the last uncommitted write that overlaps `extent` in any layer: it may have gone to the layer below just
+    /// before a snapshot (S5, L8). `only` restricts the search to one layer, for an injected bug.
     pub(super) fn last_overlapping(&self, chunk: ChunkId, extent: Extent, only: Option<LayerId>) -> Option<Sequence> {
         self.per_chunk.get(&chunk)?;
         let overlapping = |entry: &&InFlight<D>| {

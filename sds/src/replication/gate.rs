@@ -1,4 +1,4 @@
-//! Persist before send: messages that may go once the store reported a ticket durable (or held, S14).
+//! Persist-before-send: queues messages until the store reports their ticket durable (or in memory, S14).
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use pflex_proto::ids::Member;
 use super::message::Body;
 use super::types::EffectTicket;
 
-/// See the module. Cleared at each new epoch and each new attempt, whose messages replace what waited.
+/// Messages waiting for a store ticket. Cleared at each new epoch and round, whose messages supersede them.
 #[derive(Debug)]
 pub(super) struct Gate<D> {
     waiting: VecDeque<(EffectTicket, Member, Body<D>)>,
@@ -20,14 +20,14 @@ impl<D> Default for Gate<D> {
 }
 
 impl<D> Gate<D> {
-    /// Tickets never fall from one call to the next: they are those of the store effects just emitted.
+    /// Queues a message behind `ticket`, which must not be lower than that of the previous call.
     pub(super) fn push(&mut self, ticket: EffectTicket, to: Member, body: Body<D>) {
         debug_assert!(self.waiting.back().is_none_or(|(last, ..)| *last <= ticket));
         self.waiting.push_back((ticket, to, body));
     }
 
-    /// The next one that may go. Of acknowledgements that may go together only the last is returned: they are
-    /// cumulative.
+    /// Returns the next message that may be sent. Consecutive acknowledgements are cumulative, so only the last is
+    /// returned.
     pub(super) fn pop(&mut self, reached: EffectTicket) -> Option<(Member, Body<D>)> {
         loop {
             if self.waiting.front().is_none_or(|(ticket, ..)| *ticket > reached) {

@@ -1,8 +1,8 @@
-//! Writes that wait, unordered, for their chunk: while it is copied to a joiner (S10), while the edges of an unaligned
-//! write are merged (S15), while the other copies reserve space for it (S4), while blocks of it are repaired or another
-//! copy of it is made equal (S13), while too much of it is in flight in several layers (L9).
+//! Per-chunk locks ("holds") that make writes wait before they are ordered. A chunk is locked during its resync (S10),
+//! a read-modify-write (S15), a space reservation (S4), a block or scrub repair (S13), and while too many of its blocks
+//! are in flight across several layers (L9).
 //!
-//! One chunk has one hold at a time; what arrives meanwhile queues behind it and is admitted again, in order, after.
+//! A chunk has one lock at a time. Writes that arrive meanwhile queue behind it and are readmitted in order.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -13,36 +13,36 @@ use super::limits::MAX_HELD;
 use super::repairs::Repaired;
 use super::types::{Ask, Extent, RequestId, WriteKind};
 
-/// Why a chunk is held.
+/// Why a chunk is locked.
 #[derive(Debug)]
 pub(super) enum Reason<D> {
-    /// A joiner is being given it.
+    /// The chunk is being copied to a joiner.
     Syncing,
-    /// This write's edges are being merged.
+    /// This unaligned write's read-modify-write is in progress.
     Merging(ClientWrite<D>),
-    /// This write would create it, and these copies have not said yet that they have space.
+    /// This write would create the chunk, and these secondaries have not yet granted the space.
     Reserving(ClientWrite<D>, Vec<Member>),
-    /// With this write, too, copies could differ by too much (L9).
+    /// Ordering this write could make the replicas differ by too much (L9).
     Crowded(ClientWrite<D>),
-    /// Blocks of it cannot be read; this write's edges are in such, if there is one.
+    /// Unreadable blocks are being repaired, for this unaligned write if there is one.
     Repairing(Option<ClientWrite<D>>),
-    /// Another copy of it is made equal to this one.
+    /// Scrub is overwriting a secondary that differs.
     Mending,
 }
 
-/// A held chunk.
+/// The lock on one chunk.
 #[derive(Debug)]
 pub(super) struct Hold<D> {
     pub(super) reason: Reason<D>,
     pub(super) waiting: VecDeque<ClientWrite<D>>,
-    /// The write that the reason is about was cancelled: it is refused when the hold ends.
+    /// The write that owns the lock was cancelled, and is rejected when the lock is released.
     pub(super) cancelled: bool,
-    /// The blocks for the merge.
+    /// The result of repairing the edge blocks of a read-modify-write.
     pub(super) repaired: Repaired,
 }
 
 impl<D> Hold<D> {
-    /// Every request in it.
+    /// Returns the lock's owner, if it is a write, and all queued requests.
     fn requests(self) -> impl Iterator<Item = RequestId> {
         let first = match self.reason {
             Reason::Syncing | Reason::Mending | Reason::Repairing(None) => None,
@@ -55,12 +55,12 @@ impl<D> Hold<D> {
     }
 }
 
-/// See the module.
+/// A primary's chunk locks.
 #[derive(Debug)]
 pub(super) struct Holds<D> {
     chunks: HashMap<ChunkId, Hold<D>>,
     merging: HashMap<RequestId, ChunkId>,
-    /// Held because copies could differ by too much.
+    /// The chunks locked because of the L9 limit.
     crowded: BTreeSet<ChunkId>,
     queued: usize,
 }
@@ -76,7 +76,7 @@ impl<D: Clone> Holds<D> {
         self.chunks.contains_key(&chunk)
     }
 
-    /// The chunk must not be held.
+    /// Locks a chunk, which must be unlocked.
     pub(super) fn hold(&mut self, chunk: ChunkId, reason: Reason<D>) {
         if let Reason::Merging(write) = &reason {
             self.merging.insert(write.request, chunk);
@@ -90,7 +90,7 @@ impl<D: Clone> Holds<D> {
         debug_assert!(before.is_none(), "one hold at a time");
     }
 
-    /// Queues behind the hold; names the request when there is no room.
+    /// Queues a write behind its chunk's lock. Fails with the request id if the queue is full.
     pub(super) fn queue(&mut self, write: ClientWrite<D>) -> Result<(), RequestId> {
         match self.chunks.get_mut(&write.chunk) {
             Some(hold) if self.queued < MAX_HELD => {
@@ -102,8 +102,8 @@ impl<D: Clone> Holds<D> {
         }
     }
 
-    /// Takes a write out that waits here (S9, S20): true if it is gone now, so the caller refuses it. One that a hold is
-    /// about is refused when that hold ends; one that is not here was ordered already.
+    /// Cancels a write (S9, S20). Returns `true` if it was removed from a queue, so that the caller must reject it. A
+    /// write that owns a lock is rejected when the lock is released; a write not found here is unaffected.
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
         for hold in self.chunks.values_mut() {
             if let Some(place) = hold.waiting.iter().position(|write| write.request == request) {
@@ -127,7 +127,7 @@ impl<D: Clone> Holds<D> {
         self.chunks.get_mut(&chunk)
     }
 
-    /// The chunks for which this copy has not said yet whether it has space, and whether that may be spare.
+    /// Returns the chunks whose reservation `member` has not answered, each with its `spare` flag.
     pub(super) fn reserving(&self, member: Member) -> Vec<(ChunkId, bool)> {
         let missing = |(chunk, hold): (&ChunkId, &Hold<D>)| match &hold.reason {
             Reason::Reserving(write, missing) if missing.contains(&member) => Some((*chunk, write.spare)),
@@ -138,7 +138,7 @@ impl<D: Clone> Holds<D> {
         chunks
     }
 
-    /// Room that waiting writes have with them.
+    /// Returns the block reservations of the waiting writes.
     pub(super) fn rooms(&self) -> impl Iterator<Item = Ask> {
         let of = |hold: &Hold<D>| match &hold.reason {
             Reason::Syncing | Reason::Mending | Reason::Repairing(None) => None,
@@ -152,7 +152,7 @@ impl<D: Clone> Holds<D> {
             .flat_map(move |hold| of(hold).into_iter().chain(hold.waiting.iter().filter_map(|write| write.head.room)))
     }
 
-    /// A write that waits until fewer of its place are in flight, by this.
+    /// Returns a chunk locked by the L9 limit whose write `bars` does not block any more.
     pub(super) fn not_crowded(&self, bars: impl Fn(&ClientWrite<D>) -> bool) -> Option<ChunkId> {
         let goes_on = |chunk: &&ChunkId| match self.chunks.get(chunk).map(|hold| &hold.reason) {
             Some(Reason::Crowded(write)) => !bars(write),
@@ -161,12 +161,12 @@ impl<D: Clone> Holds<D> {
         self.crowded.iter().find(goes_on).copied()
     }
 
-    /// The chunk a merge was for.
+    /// Ends the read of a read-modify-write and returns its chunk.
     pub(super) fn merged(&mut self, request: RequestId) -> Option<ChunkId> {
         self.merging.remove(&request)
     }
 
-    /// Nothing is ordered on the chunk while this hold lasts, nor by its end alone.
+    /// Returns whether the chunk is locked for resync or repair, so that no write is about to be ordered on it.
     pub(super) fn stands_still(&self, chunk: ChunkId) -> bool {
         let reason = self.chunks.get(&chunk).map(|hold| &hold.reason);
         matches!(reason, Some(Reason::Syncing | Reason::Mending | Reason::Repairing(_)))
@@ -176,7 +176,7 @@ impl<D: Clone> Holds<D> {
         matches!(self.chunks.get(&chunk).map(|hold| &hold.reason), Some(Reason::Repairing(_)))
     }
 
-    /// A merge failed because blocks cannot be read: what to repair. Once for each merge.
+    /// Turns a failed read-modify-write into a repair and returns the extent to repair. At most once per write.
     pub(super) fn repair_for_merge(&mut self, chunk: ChunkId) -> Option<Extent> {
         let hold = self.chunks.get_mut(&chunk).filter(|hold| !hold.cancelled && hold.repaired == Repaired::No)?;
         let Reason::Merging(write) = &hold.reason else { return None };
@@ -185,7 +185,7 @@ impl<D: Clone> Holds<D> {
         Some(extent)
     }
 
-    /// The repair for a merge has ended: what to merge now.
+    /// Resumes a read-modify-write after its repair. Returns the write and its data.
     pub(super) fn merge_again(
         &mut self,
         chunk: ChunkId,
@@ -200,7 +200,7 @@ impl<D: Clone> Holds<D> {
         Some((write, data))
     }
 
-    /// Ends the hold; its writes are the caller's to admit.
+    /// Unlocks a chunk. The caller must readmit the returned writes.
     pub(super) fn release(&mut self, chunk: ChunkId) -> Option<Hold<D>> {
         let hold = self.chunks.remove(&chunk)?;
         self.crowded.remove(&chunk);
@@ -208,7 +208,7 @@ impl<D: Clone> Holds<D> {
         Some(hold)
     }
 
-    /// Gives all up: the epoch is over. In the order of the requests, so that a seed gives one run.
+    /// Drops all locks at the end of the epoch. Returns their requests, sorted to keep simulations deterministic.
     pub(super) fn drain(&mut self) -> Vec<RequestId> {
         self.queued = 0;
         self.merging.clear();

@@ -1,19 +1,19 @@
-//! The primary's side of a join (S10, S3).
+//! The primary's side of a resync (S10, S3).
 //!
-//! Lists first, of what either side has above the joiner's watermark (S25, `joiner`); the moment this copy's own list is
-//! asked for, forwarding begins: a chunk written between that moment
-//! and the list's arrival is dirty and is copied. Then chunk by chunk, a few at a time: *needs sync* (writes are not
-//! forwarded), *syncing* (writes wait), *synced* (writes are forwarded and their acknowledgement is awaited). A chunk
-//! absent on both sides is synced. When none is left and the joiner has made everything durable, it is proposed.
+//! Both sides first list their chunks above the joiner's watermark (S25, see `joiner`). Write tracking starts when the
+//! primary requests its own list: a chunk written before that list arrives is dirty and is copied. Chunks then pass, a
+//! few at a time, through *needs sync* (writes are not forwarded), *syncing* (writes wait) and *synced* (writes are
+//! forwarded, and the joiner must acknowledge them). A chunk absent on both sides is synced. When no chunk is left and
+//! the joiner has made everything durable, the primary proposes to add it.
 //!
-//! A place with layers is copied before it is held, part by part, each of which is answered. What was written meanwhile goes under
-//! the hold, and only then the version.
+//! A chunk stack with layers is pre-copied without a lock, in individually acknowledged parts. It is then locked to
+//! copy what was written meanwhile, and the version is set last.
 //!
-//! Each chunk needs a permit of the driver, which knows what else the device has to do (`crate::worker::resync`). It is
-//! asked before the chunk is held: a write never waits for a permit.
+//! Each chunk needs a permit from the driver, which throttles resync (`crate::worker::resync`). The permit is obtained
+//! before the chunk is locked, so a write never waits for a permit.
 //!
-//! A chunk that this copy cannot read, or the joiner has no space for, is *given up* for a while: the others go on, its
-//! writes are not forwarded, and nothing is proposed before it is synced after all.
+//! A chunk that the primary cannot read, or that the joiner has no space for, is deferred. Other chunks continue, its
+//! writes are not forwarded, and the joiner is not proposed until it is synced.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -30,12 +30,12 @@ use super::planted::Bug;
 use super::stream::Stream;
 use super::types::{ChunkEntry, ChunkImage, EffectTicket, JoinTrouble, Round, Time};
 
-/// What a write to a chunk means for the joiner.
+/// Whether a write must be forwarded to the joiner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Forward {
-    /// The chunk is still to be copied, with this write in it.
+    /// The chunk will be copied later, including this write.
     No,
-    /// The chunk is as here: send the write along.
+    /// The chunk is synced, so forward the write.
     Yes,
 }
 
@@ -43,19 +43,19 @@ pub(super) enum Forward {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Copying {
     turn: Turn,
-    /// A place with layers may have 64 MiB and more. All of it is copied before the place is held, while writes go on, and under
-    /// the hold only what was written meanwhile.
+    /// The chunk stack is being pre-copied. With layers it may hold 64 MiB or more, so it is copied while writes
+    /// continue, and locked only to copy what they changed.
     ahead: bool,
-    /// What was sent last is not all that differs.
+    /// More blocks differ than the last part contained.
     more: bool,
     /// Parts sent.
     parts: u32,
 }
 
-/// Parts that are copied ahead. Whoever writes faster than that waits for the rest.
+/// Maximum parts to pre-copy. If clients write faster than the copy, the rest is copied under the lock.
 const MOST_AHEAD: u32 = 1024;
 
-/// Who has to act on a chunk being copied. A slow store here must not look like a silent joiner.
+/// Which side must act next on a chunk. A slow local store must not count as a joiner timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Turn {
     Joiner,
@@ -66,11 +66,11 @@ enum Turn {
 enum Stage {
     /// The joiner's list is coming in.
     Listing,
-    /// The own list is being read; these chunks were written since.
+    /// The primary is listing its own chunks; `dirty` has those written since.
     OwnList { dirty: HashSet<ChunkId> },
     /// Chunks are copied.
     Syncing { needs: BTreeSet<ChunkId>, syncing: HashMap<ChunkId, Copying>, given_up: BTreeMap<ChunkId, JoinTrouble> },
-    /// All chunks are copied; the writes in them become durable here first: an operation whose write could yet fail
+    /// All chunks are copied, and their writes must become durable locally: an operation whose write could still fail
     /// here must not enter the joiner's table (S7).
     Settling { through: EffectTicket },
     /// The joiner flushes.
@@ -79,34 +79,34 @@ enum Stage {
     Ready,
 }
 
-/// What a join asks of the driver, for `Event::SyncPermit`.
+/// A resync's demand for `Event::SyncPermit`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Demand {
     /// Chunks being copied.
     pub syncing: usize,
-    /// There is one more that could be, with a permit.
+    /// Another chunk could start if there were a permit.
     pub wants: bool,
 }
 
-/// See the module.
+/// The resync of one joiner.
 #[derive(Debug)]
 pub(super) struct Join {
     pub(super) stream: Stream,
     stage: Stage,
     theirs: HashMap<ChunkId, Option<Version>>,
-    /// Since when the joiner owes an answer other than an acknowledgement.
+    /// Since when a reply other than a write acknowledgement has been outstanding.
     owes_since: Option<Time>,
     own_round: Round,
-    /// When chunks that were given up are tried again.
+    /// When to retry the deferred chunks.
     retry_at: Option<Time>,
     backoff: Backoff,
-    /// Chunks that the joiner ever had no space for: when it refuses another one, these need not be tried.
+    /// Chunks that the joiner has rejected for lack of space. Its next rejection defers these too.
     too_large: BTreeSet<ChunkId>,
-    /// Chunks that this copy could not read and that were repaired since, as far as they can be.
+    /// Unreadable chunks for which a repair has been attempted.
     repaired: BTreeSet<ChunkId>,
-    /// Places of which only what was written since is left to copy.
+    /// Pre-copied chunk stacks, of which only recent writes remain to be copied.
     ahead: BTreeSet<ChunkId>,
-    /// Chunks that may be begun.
+    /// The number of chunks that may be started.
     permits: usize,
 }
 
@@ -137,7 +137,7 @@ impl Join {
         Demand { syncing: syncing.len(), wants }
     }
 
-    /// One chunk more may be copied.
+    /// Allows one more chunk to be copied.
     pub(super) fn permit<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, holds: &mut Holds<D>) {
         self.permits = (self.permits + 1).min(SYNC_PARALLEL);
         self.sync_next(base, cx, holds);
@@ -151,13 +151,13 @@ impl Join {
         matches!(self.stage, Stage::Ready)
     }
 
-    /// The joiner has owed an answer for too long.
+    /// Returns whether the joiner has timed out.
     pub(super) fn is_silent(&self, now: Time) -> bool {
         let late = |since: Option<Time>| since.is_some_and(|since| now.since(since) > JOINER_SILENT);
         late(self.owes_since) || late(self.stream.owes_since())
     }
 
-    /// For a person: chunks still to copy.
+    /// Returns the number of chunks left to copy; `None` while still listing.
     pub(super) fn remaining(&self) -> Option<usize> {
         match &self.stage {
             Stage::Listing | Stage::OwnList { .. } => None,
@@ -166,7 +166,7 @@ impl Join {
         }
     }
 
-    /// Why it does not end.
+    /// Returns why the resync is stalled.
     pub(super) fn trouble(&self) -> Option<JoinTrouble> {
         match &self.stage {
             Stage::Syncing { given_up, .. } => given_up.values().next().copied(),
@@ -174,7 +174,8 @@ impl Join {
         }
     }
 
-    /// A write to this chunk is about to be ordered. The chunk is not being copied, unless ahead: such writes wait in `Holds`.
+    /// Decides whether to forward a write that is about to be ordered. Writes to a chunk that is being copied wait in
+    /// `Holds` and do not get here, except during pre-copy.
     pub(super) fn forward<D>(&mut self, base: &Base<D>, chunk: ChunkId) -> Forward {
         match &mut self.stage {
             Stage::Listing => Forward::No,
@@ -192,7 +193,7 @@ impl Join {
         }
     }
 
-    /// Returns a chunk whose waiting writes may go on.
+    /// Handles a message from the joiner. Returns a chunk to unlock, if any.
     pub(super) fn on_message<D: Clone>(
         &mut self,
         base: &mut Base<D>,
@@ -232,7 +233,7 @@ impl Join {
                 if ahead {
                     needs.insert(*chunk);
                     self.ahead.insert(*chunk);
-                    // The rest belongs to the permit that it was begun with.
+                    // The locked pass reuses the pre-copy's permit.
                     self.permits += 1;
                 }
                 self.repaired.remove(chunk);
@@ -242,7 +243,7 @@ impl Join {
             }
             (Body::ChunkRefused { round: of, chunk }, Stage::Syncing { needs, given_up, .. }) if *of == round => {
                 let trouble = JoinTrouble::NoSpace { device: self.stream.member.device };
-                // It is full: what it had no space for before waits as well, and is not sent in vain.
+                // The joiner is full, so also defer the chunks that it rejected before.
                 for other in self.too_large.intersection(&needs.clone()) {
                     needs.remove(other);
                     given_up.insert(*other, trouble);
@@ -280,20 +281,20 @@ impl Join {
         let mut needs: BTreeSet<ChunkId> = dirty.drain().collect();
         let mut theirs = std::mem::take(&mut self.theirs);
         for entry in entries {
-            // Unsynced equals nothing, not even unsynced.
+            // An unsynced chunk never matches, not even another unsynced one.
             let equal = theirs.remove(&entry.chunk).flatten().is_some_and(|version| Some(version) == entry.version);
             if !equal {
                 needs.insert(entry.chunk);
             }
         }
-        // What only the joiner has is to be removed there.
+        // Chunks that only the joiner has must be deleted there.
         needs.extend(theirs.into_keys());
         self.stage = Stage::Syncing { needs, syncing: HashMap::new(), given_up: BTreeMap::new() };
         self.sync_next(base, cx, holds);
     }
 
-    /// Starts copying as many chunks as may be at once; ends the join when none is left. A chunk that another hold
-    /// has is passed over: `Primary` calls again when that hold ends.
+    /// Starts copying as many chunks as the limits allow, and begins to finish the resync when none is left. Locked
+    /// chunks are skipped; `Primary` calls again when their lock is released.
     pub(super) fn sync_next<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, holds: &mut Holds<D>) {
         let Stage::Syncing { needs, syncing, given_up } = &mut self.stage else { return };
         let (member, round) = (self.stream.member, self.stream.round);
@@ -319,7 +320,7 @@ impl Join {
         }
     }
 
-    /// A chunk cannot be copied now: whether it was held for that. Its waiting writes go on.
+    /// Defers a chunk that cannot be copied. Returns `true` if the caller must unlock it.
     fn give_up<D: Clone>(
         &mut self,
         base: &mut Base<D>,
@@ -340,7 +341,7 @@ impl Join {
         !ahead
     }
 
-    /// This copy cannot read a chunk: whether its waiting writes may go on.
+    /// Defers a chunk that the primary cannot read. Returns `true` if the caller must unlock it.
     pub(super) fn unreadable<D: Clone>(
         &mut self,
         base: &mut Base<D>,
@@ -352,13 +353,13 @@ impl Join {
         round == self.stream.round && self.give_up(base, cx, holds, chunk, JoinTrouble::Unreadable { chunk })
     }
 
-    /// This copy cannot read a chunk: whether it is worth a repair, before the chunk is given up.
+    /// Returns whether to repair an unreadable chunk before deferring it: once per copy attempt.
     pub(super) fn may_repair(&mut self, round: Round, chunk: ChunkId) -> bool {
         let Stage::Syncing { syncing, .. } = &self.stage else { return false };
         round == self.stream.round && syncing.contains_key(&chunk) && self.repaired.insert(chunk)
     }
 
-    /// There is more of it, or its repair has ended, which began with the turn the own store's.
+    /// Requests a chunk's checksums again, for its next part or after a local repair.
     pub(super) fn compare_again<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, round: Round, chunk: ChunkId) {
         let Stage::Syncing { syncing, .. } = &mut self.stage else { return };
         if round == self.stream.round
@@ -370,7 +371,7 @@ impl Join {
         }
     }
 
-    /// Tries again what was given up, when it is time.
+    /// Retries the deferred chunks when their backoff has elapsed.
     pub(super) fn on_tick<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, holds: &mut Holds<D>) {
         let Stage::Syncing { needs, given_up, .. } = &mut self.stage else { return };
         if self.retry_at.is_some_and(|at| cx.now >= at) {
@@ -380,8 +381,8 @@ impl Join {
         }
     }
 
-    /// Ends the join: from the last copied chunk on every write was forwarded, so chunks and table are complete with
-    /// those.
+    /// Sends `JoinEnd` once the copied writes are durable locally. Every write since the last copied chunk was
+    /// forwarded, so the joiner's chunks and operation table are complete.
     pub(super) fn on_durable<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
         if let Stage::Settling { through } = self.stage
             && through <= base.durable
@@ -407,14 +408,14 @@ impl Join {
             && let Some(copying) = syncing.get_mut(&chunk)
         {
             (copying.turn, copying.more, copying.parts) = (Turn::Joiner, image.more, copying.parts + 1);
-            // It stays unsynced until it stands still here (S10).
+            // The joiner keeps the chunk unsynced until the final pass under the lock (S10).
             image.more |= copying.ahead;
             self.owes_since.get_or_insert(cx.now);
             base.send(cx, self.stream.member, Body::SyncChunk { round, chunk, image });
         }
     }
 
-    /// The chunks whose writes wait for this join.
+    /// Returns the chunks that this resync has locked.
     pub(super) fn held(&self) -> Vec<ChunkId> {
         match &self.stage {
             Stage::Syncing { syncing, .. } => {

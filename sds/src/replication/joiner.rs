@@ -1,12 +1,12 @@
-//! A joiner: a copy outside the in-sync set that the primary fills (S10).
+//! The joiner role: a replica outside the in-sync set that the primary resyncs (S10).
 //!
-//! Each chunk goes through three durable steps: marked unsynced, blocks written, version set. So at no moment does a
-//! half-copied chunk bear a version that could equal another copy's.
+//! Each chunk takes three durable steps: mark unsynced, write blocks, set version. A partly copied chunk therefore
+//! never has a version that could equal another replica's.
 //!
-//! A copy that returns lists what it has above its watermark only, and so does the primary (S25). Nothing at or below the
-//! mark differed between copies in sync when it was set, whatever is ordered later is above it, and whatever this copy has
-//! beyond them is. So the mark stands still while the copy is filled, and rises at the end, when all of it is here. A copy
-//! without a mark, or with one of other configurations (`Base::lineage`), lists everything.
+//! A returning replica and the primary list only the chunks above the returning replica's watermark (S25). In-sync
+//! replicas were identical up to the watermark when it was set; all later writes, and any writes that only this replica
+//! has, are above it. The watermark therefore stays fixed during the resync and advances only at its end. A replica
+//! with no watermark, or one from another volatility id (`Base::lineage`), lists everything.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,19 +20,19 @@ use super::pg::accept_changes;
 use super::planted::Bug;
 use super::types::{Ask, ChunkEntry, ChunkImage, EffectTicket, Fill, OrderedWrite, Round};
 
-/// See the module.
+/// The state of a joiner in one epoch.
 #[derive(Debug)]
 pub(super) struct Joiner<D> {
     primary: Option<Member>,
     round: Round,
     /// The sequence received last on this attempt's stream; zero before the first.
     received: Sequence,
-    /// Chunks that wait for space to be set aside here.
+    /// Chunks waiting for a local space reservation.
     unreserved: BTreeMap<ChunkId, ChunkImage<D>>,
-    /// Room for their blocks of layers above 0 (L14).
+    /// The reservations for their blocks in layers above 0 (L14).
     rooms: BTreeMap<ChunkId, Ask>,
     reserved: bool,
-    /// Places of which the primary knows what this copy has, until it has made them equal.
+    /// Chunk stacks whose checksums were sent to the primary, until their last delta is applied.
     compared: BTreeSet<ChunkId>,
     /// Chunks whose next step waits for a ticket, in ticket order.
     steps: VecDeque<(EffectTicket, Step<D>)>,
@@ -68,12 +68,12 @@ impl<D: Clone> Joiner<D> {
         self.primary
     }
 
-    /// As of a backup.
+    /// Returns whether a delta for this chunk stack may be in flight, in which case its layers must not be merged.
     pub(super) fn is_compared(&self, place: ChunkId) -> bool {
         self.compared.contains(&place)
     }
 
-    /// Space was set aside that the end of this role should free.
+    /// Returns whether this role made space reservations, which must be released when it ends.
     pub(super) fn has_reserved(&self) -> bool {
         self.reserved
     }
@@ -82,7 +82,7 @@ impl<D: Clone> Joiner<D> {
         let Some(primary) = self.primary else { return };
         match body {
             Body::JoinStart { round } if round > self.round => self.start(base, cx, round),
-            // S4: nothing after a write that could not be applied; the primary drops this attempt.
+            // S4: apply nothing after a failed write; the primary aborts this attempt.
             _ if base.failed => base.send(cx, primary, cannot_apply(base)),
             Body::SumsRequest { round, chunk, tree } if round == self.round => {
                 if tree.is_some() {
@@ -99,13 +99,13 @@ impl<D: Clone> Joiner<D> {
             }
             Body::JoinEnd { round, last, watermark, operations } if round == self.round => {
                 base.last = base.last.max(last);
-                // Set, not raised: a mark from an earlier membership says nothing about this one.
+                // Assign instead of raising: a watermark from an earlier membership is meaningless in this one.
                 base.committed = watermark;
                 base.is_in_line();
                 base.replace_operations(cx, operations);
                 base.send_when_durable(cx, primary, Body::JoinReady { round });
             }
-            // Of another attempt, or what only a primary or backup takes.
+            // From another round, or meant for a primary or secondary.
             Body::JoinStart { .. }
             | Body::SumsRequest { .. }
             | Body::SyncChunk { .. }
@@ -191,10 +191,10 @@ impl<D: Clone> Joiner<D> {
     fn on_chunk(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkImage<D>) {
         base.has_seen(image.version);
         if image.runs.is_empty() || (image.version.is_none() && !image.more) {
-            // Nothing half-way can exist: the blocks are equal already, or the whole chunk goes.
+            // No partial state is possible: the blocks are already equal, or the whole chunk is deleted.
             return self.end_part(base, cx, chunk, &image);
         }
-        // A joiner that is full says so before anything of the chunk has changed, and takes the others.
+        // Reserve first, so that a full joiner rejects the chunk unchanged and can still take others.
         if image.runs.iter().any(|run| run.layer == LayerId(0) && run.fill.data().is_some()) {
             self.reserved = true;
             self.unreserved.insert(chunk, image);
@@ -203,7 +203,7 @@ impl<D: Clone> Joiner<D> {
         self.find_room(base, cx, chunk, image);
     }
 
-    /// L14: blocks of layers above 0 have no unit that waits for them.
+    /// Reserves slots for the blocks in layers above 0, which have no preallocated unit (L14).
     fn find_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkImage<D>) {
         let above = image.runs.iter().filter(|run| run.layer != LayerId(0) && matches!(run.fill, Fill::Data(_)));
         let blocks = above.map(|run| u32::from(run.blocks)).sum();
@@ -260,7 +260,7 @@ impl<D: Clone> Joiner<D> {
         self.steps.push_back((ticket, Step::Written(chunk, rest)));
     }
 
-    /// Takes every chunk whose step became durable to its next.
+    /// Advances every chunk whose current step has become durable.
     pub(super) fn on_durable(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         while self.steps.front().is_some_and(|(ticket, _)| *ticket <= base.durable) {
             let Some((_, step)) = self.steps.pop_front() else { return };
@@ -271,7 +271,7 @@ impl<D: Clone> Joiner<D> {
         }
     }
 
-    /// The last part has the version with it; after any other one the chunk stays unsynced (S10).
+    /// Acknowledges a part. The last part sets the version; until then the chunk stays unsynced (S10).
     fn end_part(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: &ChunkImage<D>) {
         if !image.more {
             self.compared.remove(&chunk);
@@ -284,12 +284,12 @@ impl<D: Clone> Joiner<D> {
     }
 }
 
-/// What to list beyond a watermark; none: everything.
+/// Returns the lower bound for listing chunks; `None`, which lists all, if there is no watermark.
 pub(super) fn above(watermark: Sequence) -> Option<Sequence> {
     (watermark > Sequence(0)).then_some(watermark)
 }
 
-/// What a joiner that could not apply a write says to everything.
+/// Returns the reply that a failed joiner sends to every request.
 pub(super) fn cannot_apply<D>(base: &Base<D>) -> Body<D> {
     if base.no_space { Body::NoSpace } else { Body::CannotApply }
 }

@@ -1,10 +1,11 @@
-//! Layers, as far as replication has to do with them.
+//! The parts of snapshot layers that replication needs.
 //!
-//! What is ordered, held, listed and compared is a *place*: the chunk of layer 0, which stands for all layers of its MiB (L8). A
-//! write names the layer that it goes to, and everything that copies say to one another about blocks names living layers, by the
-//! tree that goes with the question (L10, L11). Copies may have merged differently, so only what living layers have is compared.
+//! Replication orders, locks, lists and compares *chunk stacks*: all layers of one MiB, identified by the layer 0 chunk
+//! (L8). A write names its target layer. Replicas may have merged layers differently, so messages about blocks refer to
+//! *live* layers, as defined by the tree sent with the request, and only those are compared (L10, L11).
 //!
-//! **Invariant:** where a tree of volumes has no layers above 0 nothing here is used: such places are compared as ever.
+//! **Invariant:** nothing here applies to a volume tree that has only layer 0; its chunks are compared by plain
+//! checksums.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,46 +20,46 @@ use super::planted::Bug;
 use super::rooms::Ask;
 use super::types::{Extent, OrderedWrite, WriteKind};
 
-/// Trees of volumes that have layers above 0, as the map in force has them.
+/// The volume trees that have layers above 0, from the current cluster map.
 pub type Trees = BTreeMap<VtreeId, Arc<Tree>>;
 
-/// What a volume writes and sees, as the driver hands it in with each request. The default is that of a volume without layers, and
-/// takes no memory.
+/// A volume's writable layer and its view of lower layers, passed in with each request. The default describes a volume
+/// without layers and allocates nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Head {
     /// The layer that is written.
     pub layer: LayerId,
-    /// What is seen; none: there is layer 0 alone.
+    /// The visible layers; `None` if there is only layer 0.
     pub view: Option<Arc<View>>,
-    /// Room that all copies have set aside for this write (L14).
+    /// The block reservation that all replicas hold for this write (L14).
     pub(super) room: Option<Ask>,
 }
 
 impl Head {
-    /// Of a volume whose tree has layers.
+    /// Creates the head of a volume whose tree has layers.
     pub const fn of(layer: LayerId, view: Arc<View>) -> Self {
         Self { layer, view: Some(view), room: None }
     }
 
-    /// Its blocks are kept with those of other places, and have room by themselves.
+    /// Returns whether the layer is above 0, where blocks use individually reserved slots in shared units.
     pub(super) const fn is_above(&self) -> bool {
         self.layer.0 != 0
     }
 }
 
-/// What neighbouring blocks are in a layer.
+/// The content of a run of blocks in one layer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Fill<D> {
     /// These bytes.
     Data(D),
-    /// Zeros, which hide what lower layers have.
+    /// Zero markers, which hide the data of lower layers.
     Zeros,
-    /// The layer says nothing about them.
+    /// The blocks are absent from this layer, so lower layers show through.
     NotHere,
 }
 
 impl<D> Fill<D> {
-    /// The bytes, if there are any.
+    /// Returns the bytes of a `Data` fill.
     pub const fn data(&self) -> Option<&D> {
         match self {
             Self::Data(data) => Some(data),
@@ -67,50 +68,50 @@ impl<D> Fill<D> {
     }
 }
 
-/// A living layer of a place. The default is layer 0 of a place that has no other.
+/// A live layer of a chunk stack. The default is layer 0 of a stack without other layers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Living {
-    /// Its number.
+    /// The layer id.
     pub layer: LayerId,
-    /// By which it lives; none: there is layer 0 alone.
+    /// The tree in which the layer is live; `None` if there is only layer 0.
     pub tree: Option<Arc<Tree>>,
 }
 
-/// A block of a living layer.
+/// A block of a live layer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LayerBlock {
-    /// Which layer.
+    /// The layer.
     pub layer: LayerId,
-    /// Which block.
+    /// The block number within the chunk.
     pub block: u16,
 }
 
 impl LayerBlock {
-    /// Of a place that has no other layer.
+    /// Returns block `block` of layer 0.
     pub const fn of_base(block: u16) -> Self {
         Self { layer: LayerId(0), block }
     }
 }
 
-/// What a living layer has of a place, whatever it was merged from.
+/// Block checksums of one live layer of a chunk stack, including the layers merged into it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerSums {
-    /// Which.
+    /// The layer.
     pub layer: LayerId,
-    /// Blocks with data, a bit each.
+    /// Bitmap of the blocks with data.
     pub written: [u64; BLOCK_WORDS],
-    /// Zeros that hide data below.
+    /// Bitmap of the zero markers that hide data of lower layers.
     pub zeroed: [u64; BLOCK_WORDS],
     /// CRC32C of the written blocks.
     pub sums: Vec<u32>,
 }
 
-/// What a copy has of a place, as copies compare it.
+/// The checksums by which replicas compare a chunk stack.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Sums {
-    /// CRC32C of each block of layer 0, a hole's being that of zeros. Empty: there is no such place, all zeros.
+    /// CRC32C of each block of layer 0; holes have the checksum of zeros. Empty if the chunk is absent (all zeros).
     Plain(Vec<u32>),
-    /// What each living layer has, in rising order, by this tree.
+    /// The checksums of each layer that is live in this tree, in ascending layer order.
     Layers(Arc<Tree>, Vec<LayerSums>),
 }
 
@@ -120,13 +121,13 @@ impl Default for Sums {
     }
 }
 
-/// The writes of one place that are in flight.
+/// Summary of the in-flight writes to one chunk stack.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InPlace {
     pub(super) writes: u32,
-    /// The layer of all of them; none: there are several.
+    /// The layer that all the writes target; `None` if they target several.
     layer: Option<LayerId>,
-    /// That they touch together, those that are touched twice counted twice.
+    /// Total blocks written; overlapping blocks count once per write.
     blocks: u32,
 }
 
@@ -148,29 +149,29 @@ impl InPlace {
 }
 
 impl<D> Flight<D> {
-    /// L9: whether in-sync copies could differ by more than a mebibyte of the place if this were ordered now. In one layer they
-    /// never do. `most`: the blocks of a mebibyte.
+    /// Returns whether ordering this write could make in-sync replicas differ by more than `most` blocks (1 MiB) of the
+    /// chunk stack (L9). Writes to a single layer never can.
     pub(super) fn bars(&self, place: ChunkId, layer: LayerId, extent: Extent, most: u32) -> bool {
         self.in_place(place).is_some_and(|there| there.layer != Some(layer) && there.blocks + blocks(extent) > most)
     }
 }
 
-/// L9: that many blocks of a place fit into one message and one record of the journal.
+/// Maximum blocks by which replicas of a chunk stack may differ: what fits one message and one journal record (L9).
 pub(super) const MOST_APART: u32 = BLOCKS_PER_CHUNK;
 
-/// The blocks that have a byte in it.
+/// Returns the number of blocks that `extent` touches.
 pub(super) const fn blocks(extent: Extent) -> u32 {
     extent.whole_blocks().length / pflex_proto::geometry::BLOCK_SIZE
 }
 
 impl<D: Clone> Base<D> {
-    /// The tree that a place is compared by, if it may have layers above 0.
+    /// Returns the tree for comparing this chunk stack, or `None` if it has only layer 0.
     pub(super) fn tree_of(&self, place: ChunkId) -> Option<Arc<Tree>> {
         self.trees.get(&place.vtree).cloned()
     }
 
-    /// What the volume sees that zeroes something, so that no zeros are noted over nothing. None: the tree here does not have the
-    /// layer as a living one, and they are noted in any case.
+    /// Returns the view for a zeroing write, so that zero markers are stored only over data. Returns `None` for data
+    /// writes, for layer 0, and if the layer is not live in the local tree; markers are then always stored.
     pub(super) fn view_of_zeros(&self, write: &OrderedWrite<D>) -> Option<Arc<View>> {
         if write.layer == LayerId(0) || matches!(write.kind, WriteKind::Data(_)) {
             return None;
@@ -179,7 +180,7 @@ impl<D: Clone> Base<D> {
         (tree.counts(write.layer) == Counts::As(write.layer)).then(|| Arc::new(tree.view(write.layer)))
     }
 
-    /// L9, as the simulator can take it away.
+    /// Returns the L9 limit, unless the simulator has disabled it.
     pub(super) fn most_apart(&self) -> u32 {
         if self.planted.is(Bug::NeverBar) { u32::MAX } else { self.apart }
     }

@@ -1,9 +1,8 @@
 //! Read leases between two devices, both ends (S6). Pure: the driver passes times and carries the messages.
 //!
-//! A grant covers many placement groups at once. It lists the epoch the granter knows of each; the holder may use it
-//! for a group only in exactly that epoch, which is how a grant *excludes* groups. So a granter that learned of a
-//! newer epoch needs no extra message: its next grant no longer counts for the old primary, and what it granted before
-//! lapses `LEASE_GRANTED` after the last grant of the older epoch.
+//! One grant covers many PGs. It lists the granter's epoch for each, and is valid for a PG only in exactly that epoch.
+//! A granter that learns of a newer epoch therefore needs no revocation message: its next grant is useless to the old
+//! primary, and its last grant for the old epoch expires after `LEASE_GRANTED`.
 
 use std::collections::HashMap;
 
@@ -12,27 +11,27 @@ use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId};
 use super::limits::{LEASE, LEASE_GRANTED};
 use super::types::Time;
 
-/// Asks for leases on everything the two devices share.
+/// Requests leases for all PGs that the two devices share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRequest {
-    /// The holder-to-be, in this life.
+    /// The requester, with its incarnation.
     pub from: Member,
-    /// The granter, in this life.
+    /// The granter, with its incarnation.
     pub to: Member,
-    /// The holder's clock when it asked; comes back in the grant, means nothing to the granter.
+    /// The requester's clock at the time of the request. Opaque to the granter, which echoes it.
     pub asked_at: Time,
 }
 
-/// Grants what was asked for the groups listed.
+/// Grants leases for the listed PGs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseGrant {
-    /// The granter, in this life.
+    /// The granter, with its incarnation.
     pub from: Member,
-    /// The holder, in this life.
+    /// The holder, with its incarnation.
     pub to: Member,
     /// From the request.
     pub asked_at: Time,
-    /// The epoch the granter knows of each shared group.
+    /// The granter's epoch for each shared PG.
     pub epochs: Vec<(PgId, Epoch)>,
 }
 
@@ -44,7 +43,7 @@ pub struct Leases {
     opened_at: Time,
     held: HashMap<Member, Held>,
     granted: HashMap<Member, Time>,
-    /// Of each device the newest life that has ended.
+    /// The newest incarnation of each device that is proven dead.
     dead: HashMap<DeviceId, Incarnation>,
 }
 
@@ -55,24 +54,24 @@ struct Held {
 }
 
 impl Leases {
-    /// For a device opened at this moment.
+    /// Creates the lease state of a device opened at `opened_at`.
     pub fn new(own: Member, opened_at: Time) -> Self {
         Self { own, opened_at, held: HashMap::new(), granted: HashMap::new(), dead: HashMap::new() }
     }
 
-    /// What to send to a peer every `LEASE_RENEWAL`, and at once on `Effect::RenewLeases`.
+    /// Returns the request to send to a peer every `LEASE_RENEWAL`, and immediately on `Effect::RenewLeases`.
     pub fn request(&self, now: Time, peer: Member) -> LeaseRequest {
         LeaseRequest { from: self.own, to: peer, asked_at: now }
     }
 
-    /// Answers a request. `epochs` are the groups this device has in common with the asker, each with the epoch its
-    /// `Pg` is in at this moment (`Pg::epoch`). None: the request is for another life of this device (S2).
+    /// Grants a request. `epochs` lists the PGs shared with the requester, each with its current `Pg::epoch`. Returns
+    /// `None` if the request is for another incarnation of this device (S2).
     pub fn grant(&mut self, now: Time, request: &LeaseRequest, epochs: Vec<(PgId, Epoch)>) -> Option<LeaseGrant> {
         if request.to != self.own {
             return None;
         }
         if self.is_dead(request.from) {
-            // It lives, or did when it asked: a proof was wrong, or this comes late. What it gets now is waited for.
+            // The proof of death was wrong, or this request is late. Retract it, so that the new grant is waited for.
             let earlier = Incarnation(request.from.incarnation.0.saturating_sub(1));
             self.dead.insert(request.from.device, earlier);
         }
@@ -81,7 +80,7 @@ impl Leases {
         Some(LeaseGrant { from: self.own, to: request.from, asked_at: request.asked_at, epochs })
     }
 
-    /// Takes a grant. An older one that arrives late changes nothing.
+    /// Records a received grant. An older grant that arrives late is ignored.
     pub fn granted(&mut self, now: Time, grant: LeaseGrant) {
         // `asked_at` ahead of the clock can only be a forged or misrouted grant.
         if grant.to != self.own || grant.asked_at > now {
@@ -95,14 +94,14 @@ impl Leases {
         self.held.insert(grant.from, Held { until, epochs: grant.epochs.into_iter().collect() });
     }
 
-    /// Whether `granter` lets this device answer reads of the group in this epoch now.
+    /// Returns whether this device holds an unexpired lease from `granter` for `pg` in `epoch`.
     pub fn holds(&self, now: Time, granter: Member, pg: PgId, epoch: Epoch) -> bool {
         self.held.get(&granter).is_some_and(|held| now < held.until && held.epochs.get(&pg) == Some(&epoch))
     }
 
-    /// This life of a device, and all before it, have ended (S8): whatever was granted to them is in nobody's use. The
-    /// driver says so when a newer life has registered, or when its own connections were closed by the peer, new ones are
-    /// refused, and the MDM has found the same. Whether that was news.
+    /// Records that this and all earlier incarnations of a device are dead, so their leases are unused (S8). The driver
+    /// calls this when a newer incarnation has registered, or when the peer closed its connections, refuses new ones,
+    /// and the MDM has seen the same. Returns `true` if this was not yet known.
     pub fn ended(&mut self, device: DeviceId, incarnation: Incarnation) -> bool {
         let known = self.dead.entry(device).or_default();
         let news = *known < incarnation;
@@ -110,17 +109,17 @@ impl Leases {
         news
     }
 
-    /// Whether this life is known to have ended.
+    /// Returns whether this incarnation is proven dead.
     pub(super) fn is_dead(&self, member: Member) -> bool {
         self.dead.get(&member.device).is_some_and(|ended| member.incarnation <= *ended)
     }
 
-    /// From when on nothing can be in use that this device granted in an earlier life.
+    /// Returns when all leases granted by earlier incarnations of this device have expired.
     pub(super) fn earlier_life_lapses(&self) -> Time {
         self.opened_at.plus(LEASE_GRANTED)
     }
 
-    /// When what was last granted to this holder lapses; time zero when nothing was.
+    /// Returns when the last lease granted to `holder` expires, or time zero if there is none.
     pub(super) fn lapses(&self, holder: Member) -> Time {
         self.granted.get(&holder).copied().unwrap_or_default()
     }

@@ -1,81 +1,80 @@
-//! Every bound and every time of the replication core, each with its reason.
+//! All limits and timeouts of replication, each with its rationale.
 
 use std::time::Duration;
 
-/// Ordered and uncommitted writes of one placement group. A device has some hundred groups and a queue depth far below
-/// this in each; reconciliation after a failure has at most this many chunks to compare.
+/// Maximum ordered but uncommitted writes per PG. A device has a few hundred PGs, each with a far lower queue depth.
+/// Also bounds the chunks that reconciliation compares after a failure.
 pub const MAX_IN_FLIGHT: usize = 256;
 
-/// Writes of one group that wait for a chunk (being synced, merged or reserved). They hold their data in memory.
+/// Maximum writes per PG that wait for a chunk lock or a reservation. Their data stays in memory.
 pub const MAX_HELD: usize = 256;
 
-/// Reads of one group between admission and answer.
+/// Maximum reads in flight per PG.
 pub const MAX_READS: usize = 1024;
 
-/// Resends that wait for one in-flight write. A client has one, or two around a reconnect.
+/// Maximum requests waiting on one in-flight write. A client has one, or two around a reconnect.
 pub const MAX_WAITERS: usize = 8;
 
-/// Operation records of one (SDC, volume) in one group. A client raises its low-water mark with every write, so this
-/// is reached only by one that never does; it is answered `Busy`.
+/// Maximum operation records per (SDC, volume) in one PG. Clients raise their low-water mark with every write, so only
+/// a client that never does reaches this; it gets `Busy`.
 pub const MAX_OPERATIONS_PER_CLIENT: usize = 4096;
 
-/// Operations of all clients together, and clients (SDC and volume): a table goes whole into one frame and one journal
-/// record of 4 MiB (56 and 20 bytes each) and into lists of 65,536. The rest is for writes that are ordered already.
+/// Maximum operation records per PG. The whole table (56 bytes per operation, 20 per client) must fit into one frame,
+/// one 4 MiB journal record, and lists of 65,536 entries. The margin is for writes that are already ordered.
 pub const MAX_OPERATIONS_PER_PG: usize = 48 << 10;
-/// See [`MAX_OPERATIONS_PER_PG`].
+/// Maximum (SDC, volume) pairs per PG; see [`MAX_OPERATIONS_PER_PG`].
 pub const MAX_CLIENTS_PER_PG: usize = 48 << 10;
 const _: () = assert!(56 * (MAX_OPERATIONS_PER_PG + 4096) + 20 * MAX_CLIENTS_PER_PG < (4 << 20) - (64 << 10));
 
-/// FLUSHes and FUA writes of one group that wait for the disks. Each client has a few at once.
+/// Maximum FLUSHes and FUA writes per PG that wait for durability. Each client has a few at once.
 pub const MAX_FLUSHES: usize = 4096;
 
 /// Entries in one page of a version list: 40 bytes each stay far below the frame limit.
 pub const LIST_PAGE: usize = 8192;
 
-/// Chunks being compared or copied at once per group and peer: enough to hide a round trip, at most 4 MiB of memory.
+/// Chunks compared or copied concurrently per PG and peer: enough to hide a round trip, at most 4 MiB of memory.
 pub const SYNC_PARALLEL: usize = 4;
 
 /// How often the driver sends `Event::Tick`.
 pub const TICK: Duration = Duration::from_millis(50);
 
-/// An in-sync copy that owes an answer this long is proposed for removal; writes stall as long (S23: 1 s without
-/// progress while IO waits is a lost device).
+/// Reply timeout after which the primary proposes to remove a secondary (S23). Writes stall until then.
 pub const BACKUP_SILENT: Duration = Duration::from_secs(1);
 
-/// The same for a primary that has just come back itself. Longer than the MDM takes to give up a server that is silent
-/// (`liveness.silence_ms`, 3 s): this is for one that only this copy cannot reach.
+/// Reply timeout for secondaries when the primary has just restarted. Longer than the MDM's heartbeat timeout
+/// (`liveness.silence_ms`, 3 s), so it fires only for a secondary that this primary alone cannot reach.
 pub const RETURNS_SILENT: Duration = Duration::from_secs(4);
 
-/// A broken connection may come back within this before its copy is proposed for removal.
+/// How long a secondary has to reconnect before the primary proposes to remove it.
 pub const RECONNECT_GRACE: Duration = Duration::from_millis(300);
 
-/// A joiner that owes an answer this long is dropped, without an epoch change (S10).
+/// Reply timeout after which a resync is aborted, without an epoch change (S10).
 pub const JOINER_SILENT: Duration = Duration::from_secs(1);
 
-/// Before the next attempt with a joiner that was dropped, or with a chunk that it could not be given.
+/// Initial delay before retrying an aborted resync, or a chunk that could not be copied.
 pub const JOIN_RETRY: Duration = Duration::from_secs(1);
 
-/// What does not heal by itself (no space, an unreadable block) is tried less and less often, up to this.
+/// Maximum resync backoff for persistent errors (no space, an unreadable block).
 pub const JOIN_RETRY_MOST: Duration = Duration::from_secs(60);
 
-/// Before a proposal is made that the MDM has refused: the map that shows why is on its way.
+/// Initial delay before repeating a rejected proposal; gives the map that explains the rejection time to arrive.
 pub const PROPOSAL_RETRY: Duration = TICK;
 
-/// Each refusal in a row doubles that, up to this: a refusal is a command of the log.
+/// Maximum proposal backoff. The delay doubles with each rejection, because each costs a Raft log entry.
 pub const PROPOSAL_RETRY_MOST: Duration = Duration::from_secs(5);
 
-/// A scrub of one chunk takes no longer: each copy reads 1 MiB, behind everything else that its disk does.
+/// Timeout for scrubbing one chunk. Each replica reads 1 MiB, queued behind its other disk I/O.
 pub const SCRUB_PATIENCE: Duration = Duration::from_secs(30);
 
-/// A holder counts this from the moment it asked.
+/// Lease duration for the holder, counted from when it sent the request.
 pub const LEASE: Duration = Duration::from_secs(3);
 
-/// A granter counts this from the moment it answered: 10 % more, for clocks that run at different rates.
+/// Lease duration for the granter, counted from its reply. 10 % longer, to allow for clock drift.
 pub const LEASE_GRANTED: Duration = Duration::from_millis(3300);
 
-/// How often a holder asks those who have answered it.
+/// Lease renewal interval for granters that reply.
 pub const LEASE_RENEWAL: Duration = Duration::from_millis(500);
 
-/// And those who have not: each request that a granter hears extends what its successor waits for, even if the holder hears no
-/// grant.
+/// Renewal interval for granters that do not reply. Each request that a granter receives extends the next primary's
+/// wait, even if the grant is lost.
 pub const LEASE_UNANSWERED: Duration = Duration::from_secs(1);

@@ -1,8 +1,8 @@
-//! Which configuration change a primary asks for, one at a time.
+//! The configuration changes that a primary proposes to the MDM, one at a time.
 //!
-//! A proposal stays open until a newer epoch arrives or the MDM refuses it for good; till then its joiner counts for
-//! acknowledgements and leases (S3), and nothing else is proposed. After a refusal nothing is proposed for a while, which
-//! doubles with each, until the map brings something new: what the MDM knows and this copy does not will not change sooner.
+//! A proposal is pending until a newer epoch arrives or the MDM rejects it. Until then its joiner counts for
+//! acknowledgements and leases (S3), and nothing else is proposed. Rejections cause exponential backoff, which a map
+//! update resets: the cause of a rejection will not change sooner.
 
 use pflex_proto::ids::Member;
 
@@ -12,19 +12,19 @@ use super::effect::Effect;
 use super::limits::{JOIN_RETRY, PROPOSAL_RETRY, PROPOSAL_RETRY_MOST};
 use super::types::{JoinTrouble, Proposal, ProposalReason, Time};
 
-/// See the module.
+/// A primary's pending proposal and its candidates for resync.
 #[derive(Debug)]
 pub(super) struct Membership {
     joiners: Vec<Member>,
     open: Option<Proposal>,
     /// Joiners that were dropped in this epoch.
     rests: Vec<Rest>,
-    /// Nothing is proposed before.
+    /// No proposal is made before this time.
     quiet_until: Time,
     refusals: Backoff,
 }
 
-/// A joiner that was dropped, and until when it is left alone.
+/// A dropped joiner, and when to retry it.
 #[derive(Clone, Copy, Debug)]
 struct Rest {
     member: Member,
@@ -44,7 +44,7 @@ impl Membership {
         (self.quiet_until, self.refusals) = (Time(0), Backoff::default());
     }
 
-    /// Why a joiner is not being filled.
+    /// Returns why a dropped joiner's resync failed.
     pub(super) fn trouble(&self) -> Option<JoinTrouble> {
         self.rests.iter().find_map(|rest| rest.trouble)
     }
@@ -53,7 +53,7 @@ impl Membership {
         self.joiners.contains(&member)
     }
 
-    /// Whether an open proposal would make this member in-sync.
+    /// Returns whether the pending proposal adds `member` to the in-sync set.
     pub(super) fn proposes(&self, member: Member) -> bool {
         self.open.as_ref().is_some_and(|open| open.reason == ProposalReason::JoinerSynced(member))
     }
@@ -65,21 +65,21 @@ impl Membership {
         }
     }
 
-    /// The next live replica to bring in. Another one goes before the one that was just dropped.
+    /// Returns the next connected replica to resync, skipping those in backoff.
     pub(super) fn next_joiner<D: Clone>(&self, base: &Base<D>, now: Time) -> Option<Member> {
-        // A proposal ends the epoch and with it every join, so none is begun under one.
+        // A proposal ends the epoch, and every resync with it, so start none while one is pending.
         if self.open.is_some() {
             return None;
         }
         let config = base.config.as_ref()?;
-        // S2: a device that is in sync in another life is the MDM's to rename, never ours to fill: filling marks
-        // chunks unsynced in a copy that may be named in-sync any moment.
+        // S2: never resync a device whose other incarnation is in sync. The MDM may name it in-sync at any moment, and
+        // a resync would have marked its chunks unsynced.
         let outside = |member: &Member| config.in_sync.iter().all(|in_sync| in_sync.device != member.device);
         let rests = |member: &Member| self.rests.iter().any(|rest| rest.member == *member && now < rest.until);
         self.joiners.iter().copied().find(|member| outside(member) && !rests(member) && base.is_connected(*member))
     }
 
-    /// What does not heal by itself (`trouble`) is tried less and less often; a link that broke at once.
+    /// Schedules a dropped joiner's retry: with exponential backoff if there is `trouble`, else after `JOIN_RETRY`.
     pub(super) fn joiner_dropped(&mut self, now: Time, member: Member, trouble: Option<JoinTrouble>, jitter: u16) {
         let mut backoff = Backoff::default();
         if let Some(place) = self.rests.iter().position(|rest| rest.member == member) {
@@ -103,31 +103,31 @@ impl Membership {
         self.remove(base, cx, backup, ProposalReason::BackupCannotApply(backup));
     }
 
-    /// S11: this copy is ready to answer, and says so before it does.
+    /// Proposes the activation that must commit before this primary serves (S11).
     pub(super) fn activate<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
         self.propose(base, cx, in_sync(base), ProposalReason::Activation);
     }
 
-    /// That is committed: the configuration is as it was, and may be changed again.
+    /// Clears the committed activation, which left the configuration unchanged, so that other proposals can follow.
     pub(super) fn activated(&mut self) {
         if self.open.as_ref().is_some_and(|open| open.reason == ProposalReason::Activation) {
             self.open = None;
         }
     }
 
-    /// S26: a copy without writes that are committed leaves, even if nobody is left: another one has them.
+    /// Proposes to remove a replica that lacks committed writes, even the last one: another replica has them (S26).
     pub(super) fn lost_writes<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, member: Member) {
         let mut rest = in_sync(base);
         rest.retain(|in_sync| *in_sync != member);
         self.propose(base, cx, rest, ProposalReason::LostWrites(member));
     }
 
-    /// S26: another copy in sync should lead.
+    /// Proposes that `member`, which has newer writes, become primary (S26).
     pub(super) fn has_more<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, member: Member) {
         self.propose(base, cx, in_sync(base), ProposalReason::HasMore(member));
     }
 
-    /// S4: this copy leaves, if another one can go on.
+    /// Proposes to remove this failed primary, if another replica can take over (S4).
     pub(super) fn give_up<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
         if base.behind {
             return self.lost_writes(base, cx, base.own);

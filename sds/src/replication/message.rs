@@ -1,7 +1,7 @@
-//! What copies of a placement group say to one another. `wire` has the bytes.
+//! Messages between the replicas of a placement group. `worker::wire` encodes them.
 //!
-//! Every message names both ends with their incarnations and the epoch (S2). A receiver in a newer epoch refuses, one
-//! in an older epoch fetches the configuration before it acts.
+//! Every message carries the epoch and the incarnations of sender and receiver (S2). A receiver in a newer epoch
+//! rejects the message; a receiver in an older epoch fetches the configuration before acting.
 
 use std::sync::Arc;
 
@@ -16,86 +16,86 @@ use super::types::{
 /// A message with its addresses.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Message<D> {
-    /// The life of the sender.
+    /// The sender, with its incarnation.
     pub from: Member,
-    /// The life of the receiver it is meant for.
+    /// The intended receiver, with its incarnation.
     pub to: Member,
     /// The placement group.
     pub pg: PgId,
     /// The sender's epoch.
     pub epoch: Epoch,
-    /// What it says.
+    /// The payload.
     pub body: Body<D>,
 }
 
-/// What a message says. P is from the primary, R the reply of a backup or joiner.
+/// The payload of a message. Requests go from the primary to a secondary or joiner, and replies go back.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body<D> {
-    /// P: apply this. `previous` is the sequence sent before on this stream; it tells a gap (S4).
+    /// Request: apply this write. `previous` lets the receiver detect a gap (S4).
     Write {
-        /// The round in which this peer was opened or began to join.
+        /// The round in which the receiver was reconciled or began its resync.
         round: Round,
         /// The sequence of the write sent before this one.
         previous: Sequence,
-        /// Durable on every in-sync copy up to here (S1).
+        /// The watermark: writes up to here are durable on every in-sync replica (S1).
         committed: Sequence,
         /// The write.
         write: OrderedWrite<D>,
     },
-    /// R: durable here up to this sequence; in a writeback pool held here in memory (S14). Cumulative.
+    /// Reply: writes up to this sequence are durable, or in a writeback pool in memory (S14). Cumulative.
     WriteAck {
         /// As in `Write`.
         round: Round,
-        /// Everything sent on this stream up to here.
+        /// Covers every write sent on this stream up to this sequence.
         through: Sequence,
     },
-    /// R, in a writeback pool: durable here up to this sequence (S14). Cumulative.
+    /// Reply, in writeback pools only: writes up to this sequence are durable (S14). Cumulative.
     Durable {
         /// As in `Write`.
         round: Round,
-        /// Everything sent on this stream up to here.
+        /// Covers every write sent on this stream up to this sequence.
         through: Sequence,
     },
-    /// R: a write is missing after this one; send from there.
+    /// Reply: a write is missing; resend everything that follows `after`.
     Gap {
         /// As in `Write`.
         round: Round,
-        /// The last one received.
+        /// The sequence of the last write received.
         after: Sequence,
     },
-    /// R: this copy cannot apply ordered writes and leaves (S4).
+    /// Reply: the sender cannot apply ordered writes and must be removed (S4).
     CannotApply,
-    /// P: the watermark, when no write carries it.
+    /// Request: advance the watermark. Sent when there is no write to carry it.
     Committed {
         /// As in `Write`.
         round: Round,
-        /// Durable on every in-sync copy up to here.
+        /// Writes up to this sequence are durable on every in-sync replica.
         through: Sequence,
     },
-    /// P, new epoch: list what you have above your watermark (S1).
+    /// Request that starts reconciliation in a new epoch: list the chunks above your watermark (S1).
     Collect {
-        /// Names this attempt.
+        /// Identifies this reconciliation attempt.
         round: Round,
     },
-    /// P, to a copy outside the in-sync set: list all you have (S10).
+    /// Request that starts a resync: list the chunks above your watermark, or all if it is not valid (S10, S25).
     JoinStart {
-        /// Names this attempt.
+        /// Identifies this resync attempt.
         round: Round,
     },
-    /// R to `Collect` and `JoinStart`, a page of the list; all of it is durable.
+    /// Reply to `Collect` and `JoinStart`: one page of the chunk list. Everything listed is durable.
     VersionList {
         /// The attempt.
         round: Round,
-        /// The highest sequence this copy ever applied or heard of: no new write gets one at or below.
+        /// The highest sequence that the sender has applied or seen. New writes get higher ones.
         highest: Sequence,
-        /// This copy's watermark.
+        /// The sender's watermark.
         watermark: Sequence,
-        /// Some of the chunks.
+        /// The chunks on this page.
         entries: Vec<ChunkEntry>,
         /// Another page follows.
         more: bool,
     },
-    /// P: which blocks of this chunk do you have?
+    /// Request: send the block checksums of this chunk.
     SumsRequest {
         /// The attempt.
         round: Round,
@@ -104,120 +104,121 @@ pub enum Body<D> {
         /// The primary's tree, if there may be layers above 0.
         tree: Option<Arc<Tree>>,
     },
-    /// R: these.
+    /// Reply to `SumsRequest`.
     Sums {
         /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// Its checksums.
+        /// The chunk's block checksums.
         sums: Sums,
     },
-    /// P to an in-sync copy: make this chunk so, and its operation ids (S1, S7).
+    /// Request to a secondary: apply this delta and replace the chunk's operation records (S1, S7).
     Fix {
         /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// What differs.
+        /// The delta.
         image: ChunkImage<D>,
         /// All operation records of the chunk at the primary.
         operations: Vec<OperationEntry>,
     },
-    /// R: the chunk is durably equal.
+    /// Reply to `Fix`: the delta is durable.
     Fixed {
         /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
     },
-    /// P: all chunks are equal; the epoch begins after `last` with this operation table.
+    /// Request that ends reconciliation: all chunks are equal, so start accepting writes.
     Open {
         /// The attempt.
         round: Round,
-        /// The stream of writes continues after this.
+        /// The write stream continues after this sequence.
         last: Sequence,
-        /// Replaces yours.
+        /// Replaces the receiver's operation table.
         operations: OperationSnapshot,
     },
-    /// R: durably so.
+    /// Reply to `Open`: the operation table is durable.
     Opened {
         /// The attempt.
         round: Round,
     },
-    /// P to a joiner: make this chunk so; unsynced first, version last (S10). Where there is more to come, it stays unsynced.
+    /// Request to a joiner: mark the chunk unsynced, apply this delta, then set the version (S10). The chunk stays
+    /// unsynced if more parts follow.
     SyncChunk {
         /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// What differs.
+        /// The delta.
         image: ChunkImage<D>,
     },
-    /// R: that is durable.
+    /// Reply to `SyncChunk`: the delta is durable.
     ChunkSynced {
         /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
     },
-    /// P: all chunks are equal; flush everything, then say so.
+    /// Request that ends a resync: all chunks are equal, so make everything durable and reply.
     JoinEnd {
         /// The attempt.
         round: Round,
-        /// Everything ordered up to here is in your chunks or in writes already sent.
+        /// Every write up to this sequence is in the copied chunks or has been forwarded.
         last: Sequence,
-        /// Your watermark from now on.
+        /// The joiner's new watermark.
         watermark: Sequence,
-        /// Replaces yours.
+        /// Replaces the joiner's operation table.
         operations: OperationSnapshot,
     },
-    /// R: all of it is durable.
+    /// Reply to `JoinEnd`: everything is durable.
     JoinReady {
         /// The attempt.
         round: Round,
     },
-    /// P: set space aside for a new chunk before I order its first write (S4).
+    /// Request: reserve space for a new chunk before its first write is ordered (S4).
     Reserve {
-        /// The attempt this peer was opened in.
+        /// The round in which the receiver was reconciled.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
         /// See [`ClientWrite::spare`](super::ClientWrite::spare).
         spare: bool,
     },
-    /// R: done, or there is none.
+    /// Reply to `Reserve`.
     Reserved {
         /// As in `Reserve`.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// Whether there is room.
+        /// Whether the space was reserved.
         granted: bool,
     },
-    /// R to `SyncChunk`: there is no space for it here; the chunk is as it was (S10).
+    /// Reply to `SyncChunk`: the joiner has no space and left the chunk unchanged (S10).
     ChunkRefused {
         /// The attempt.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
     },
-    /// R of a joiner: it cannot apply what it was sent, for want of space.
+    /// Reply from a joiner that ran out of space while applying a change.
     NoSpace,
-    /// R to a message of an older epoch or to another incarnation: the receiver's own epoch is the message's.
+    /// Reply to a message from an older epoch or for another incarnation. The header carries the replier's epoch.
     Refused,
-    /// P: what do you have in these blocks? They cannot be read here (S13).
+    /// Request: send these blocks, which the primary cannot read (S13).
     FetchBlocks {
-        /// The attempt this peer was opened in.
+        /// The round in which the receiver was reconciled.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// In which layer.
+        /// The layer to read.
         of: Living,
-        /// Whole blocks of it.
+        /// A block-aligned range of the chunk.
         extent: Extent,
     },
-    /// R: this, under this version. Also P: this is what you cannot read (S13).
+    /// Reply to `FetchBlocks`. Also sent by the primary to repair blocks that a secondary cannot read (S13).
     Blocks {
         /// As in `FetchBlocks`.
         round: Round,
@@ -227,30 +228,30 @@ pub enum Body<D> {
         of: Living,
         /// As in `FetchBlocks`.
         extent: Extent,
-        /// The version of the chunk that the bytes are of.
+        /// The chunk version that the data belongs to.
         version: Option<Version>,
-        /// The bytes; none: they cannot be read here either.
+        /// The data; `None` if the sender cannot read it either.
         data: Option<D>,
     },
-    /// P: what `Reserve` set aside for this chunk is not needed: its write was not ordered.
+    /// Request: release this chunk's `Reserve`, because its write was never ordered.
     Unreserve {
-        /// The attempt this peer was opened in.
+        /// The round in which the receiver was reconciled.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
     },
-    /// P: read this chunk whole, each block against its checksum.
+    /// Scrub request: read the whole chunk and verify each block's checksum.
     Verify {
-        /// The attempt this peer was opened in.
+        /// The round in which the receiver was reconciled.
         round: Round,
-        /// Which look at the chunk: there may have been an earlier one, whose answer is under way.
+        /// Identifies this scrub of the chunk, because the reply to an earlier one may still be in flight.
         scrub: Round,
         /// The chunk.
         chunk: ChunkId,
         /// As in `SumsRequest`.
         tree: Option<Arc<Tree>>,
     },
-    /// R: this was found.
+    /// Reply to `Verify`.
     Verified {
         /// As in `Verify`.
         round: Round,
@@ -258,36 +259,36 @@ pub enum Body<D> {
         scrub: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// What was found.
+        /// The verification result.
         verified: VerifiedChunk,
     },
-    /// P: promise room for blocks of layers above 0, before I order the write that needs it (L14).
+    /// Request: reserve block slots in layers above 0 before the write that needs them is ordered (L14).
     ReserveBlocks {
-        /// The attempt this peer was opened in.
+        /// The round in which the receiver was reconciled.
         round: Round,
-        /// Names the promise.
+        /// The reservation id.
         ask: Ask,
-        /// How many.
+        /// The number of blocks.
         blocks: u32,
         /// See [`ClientWrite::spare`](super::ClientWrite::spare).
         spare: bool,
     },
-    /// R: done, or there is none.
+    /// Reply to `ReserveBlocks`.
     BlocksReserved {
         /// As in `ReserveBlocks`.
         round: Round,
         /// As in `ReserveBlocks`.
         ask: Ask,
-        /// Whether there is room.
+        /// Whether the space was reserved.
         granted: bool,
     },
-    /// P: only these promises still matter.
+    /// Request: release all block reservations except these.
     KeepBlocks {
-        /// The attempt this peer was opened in.
+        /// The round in which the receiver was reconciled.
         round: Round,
-        /// Of writes that wait or are in flight.
+        /// The reservations of writes that are waiting or in flight.
         wanted: Vec<Ask>,
     },
-    /// From the primary of an earlier epoch to that of this one: I have left, and answer nothing of before (S6).
+    /// From a former primary to the current one: the sender has stepped down and returns its leases (S6).
     HandBack,
 }

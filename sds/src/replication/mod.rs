@@ -1,13 +1,15 @@
-//! Replication and resync: one placement group's replica on this device as a state machine without I/O.
+//! Replication and resync: one replica of a placement group (PG), as a state machine without I/O.
 //!
-//! The primary/backup protocol of PacificA (Lin et al., 2008) with the MDM as its configuration manager, and the rules
-//! S1-S7 and S10 of the data-safety document, each named at its code; L8 to L11 and L14 are those of layers. [`Pg::handle`] takes the time and one [`Event`]
-//! and appends [`Effect`]s; the driver owns sockets, timers and the store. `sim` runs whole clusters of it by seed.
+//! This is the primary/secondary protocol of PacificA (Lin et al., 2008), with the MDM as its configuration manager. It
+//! implements rules S1-S7 and S10 of `docs/DATA-SAFETY.md`, and L8-L11 and L14 of `docs/snapshots-design.md`; comments
+//! cite each rule at its code. [`Pg::handle`] takes the time and one [`Event`] and appends [`Effect`]s. The caller,
+//! called the driver, owns sockets, timers and the store. `sim` runs whole clusters from a seed.
 //!
-//! Reading order: [`types`], [`event`], [`effect`], [`message`], then [`pg`], and the roles it dispatches to.
+//! Reading order: [`types`], [`event`], [`effect`], [`message`], then [`pg`] and the roles it dispatches to.
 //!
-//! **Invariant:** nothing here knows a socket, a file, a clock or randomness.
-//! **Invariant:** no chunk table here; per-group state is the in-flight window and the operation table.
+//! **Invariant:** this module uses no socket, file, clock or randomness.
+//!
+//! **Invariant:** this module keeps no chunk table; the state of a PG is its in-flight window and its operation table.
 
 mod backoff;
 mod backup;

@@ -1,7 +1,7 @@
 //! The operation table of one placement group (S7): which resendable operations were executed, and by which write.
 //!
-//! The store persists the same table with the writes; this copy in memory answers without a disk read. It is bounded:
-//! each write carries its client's low-water mark, and what lies below is forgotten and refused from then on.
+//! The store persists the table with the writes; this in-memory copy avoids disk reads. It is bounded: each write
+//! carries its client's low-water mark, and operations below the mark are forgotten and rejected from then on.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,7 +10,7 @@ use pflex_proto::ids::{ChunkId, OperationId, Version};
 use super::limits::{MAX_CLIENTS_PER_PG, MAX_OPERATIONS_PER_CLIENT, MAX_OPERATIONS_PER_PG};
 use super::types::{ClientKey, OperationEntry, OperationSnapshot, OrderedWrite};
 
-/// What the table says about an operation.
+/// The result of looking up an operation id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lookup {
     /// Never executed.
@@ -21,7 +21,7 @@ pub(super) enum Lookup {
     Old,
     /// The client keeps too many operations open.
     Full,
-    /// The table has as many operations or clients as can be sent and stored.
+    /// The table has reached the maximum size that can be sent and stored.
     TableFull,
 }
 
@@ -31,11 +31,11 @@ struct ClientOperations {
     executed: BTreeMap<OperationId, (Version, ChunkId)>,
 }
 
-/// See the module.
+/// The table that deduplicates resent writes.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Operations {
     clients: HashMap<ClientKey, ClientOperations>,
-    /// Operations of all clients together.
+    /// The number of records across all clients.
     executed: usize,
 }
 
@@ -57,7 +57,7 @@ impl Operations {
         }
     }
 
-    /// Notes that this write executed its operation, and forgets what its low-water mark releases.
+    /// Records the write's operation, and drops the client's records below its low-water mark.
     pub(super) fn record<D>(&mut self, write: &OrderedWrite<D>) {
         let known = self.clients.entry(write.client).or_default();
         if write.low_water > known.low_water {
@@ -74,12 +74,12 @@ impl Operations {
         }
     }
 
-    /// All that wrote this chunk. Walks the table: for reconciliation only.
+    /// Returns the records of operations that wrote `chunk`. Scans the whole table, so keep it off the I/O path.
     pub(super) fn of_chunk(&self, chunk: ChunkId) -> Vec<OperationEntry> {
         self.entries().filter(|entry| entry.chunk == chunk).collect()
     }
 
-    /// Undoes and redoes ids together with the chunk's writes.
+    /// Replaces a chunk's records, so that ids are rolled back or forward together with its writes.
     pub(super) fn replace_chunk(&mut self, chunk: ChunkId, entries: &[OperationEntry]) {
         for known in self.clients.values_mut() {
             let before = known.executed.len();
@@ -105,7 +105,7 @@ impl Operations {
         self.insert(&snapshot.entries);
     }
 
-    /// Forgets what was done to other chunks.
+    /// Keeps only the records of chunks for which `here` is true.
     pub(super) fn retain_chunks(&mut self, here: impl Fn(ChunkId) -> bool) {
         for known in self.clients.values_mut() {
             known.executed.retain(|_, (_, chunk)| here(*chunk));
@@ -113,7 +113,7 @@ impl Operations {
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();
     }
 
-    /// Forgets clients that will never ask again.
+    /// Drops the clients for which `gone` is true.
     pub(super) fn forget(&mut self, gone: impl Fn(ClientKey) -> bool) {
         self.clients.retain(|client, _| !gone(*client));
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();

@@ -1,4 +1,4 @@
-//! The write path of a primary: dedupe, wait for the chunk, order, commit, answer.
+//! The primary's write path: deduplicate, wait for the chunk, order, commit, reply.
 
 use pflex_proto::ids::{ChunkId, Member, Sequence, Version, VolatilityId};
 
@@ -61,7 +61,7 @@ impl<D: Clone> Primary<D> {
         self.order(base, cx, write);
     }
 
-    /// S9, S20: what is not ordered yet is discarded. What is ordered goes on, and reads are checked when they are
+    /// Discards a write that is not yet ordered (S9, S20). Ordered writes continue, and reads are checked when they are
     /// answered.
     pub(super) fn on_cancel(&mut self, cx: &mut Cx<'_, D>, request: RequestId) {
         if self.holds.cancel(request) || self.rooms.cancel(request) {
@@ -84,7 +84,7 @@ impl<D: Clone> Primary<D> {
         self.held_everywhere(base, cx, request, version, fua);
     }
 
-    /// S14: a FUA write is answered when it is durable everywhere, any other one now.
+    /// Acknowledges a write that all replicas have in memory. A FUA write first waits until it is durable (S14).
     fn held_everywhere(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, request: RequestId, version: Version, fua: bool) {
         if !fua || version.sequence <= base.committed || base.planted.is(Bug::AnswerFuaWhenHeld) {
             return written(base, cx, request, version);
@@ -94,8 +94,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// S14: what was acknowledged is in the memory of every in-sync copy if this is still the memory it was acknowledged
-    /// with. All that is ordered by now is waited for, until it is durable on each of them.
+    /// Handles a FLUSH (S14). If the volatility id is unchanged, every in-sync replica still has all acknowledged
+    /// writes, and the FLUSH waits until everything ordered so far is durable on each of them.
     pub(super) fn on_flush(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, flush: ClientFlush) {
         if let Some(refusal) = self.not_ready(base) {
             return cx.refuse(flush.request, refusal);
@@ -113,8 +113,8 @@ impl<D: Clone> Primary<D> {
         self.advance(base, cx);
     }
 
-    /// The epoch or this copy's part in it is over: nobody here can say any more when what waits is durable. FUA writes are
-    /// ordered; whoever is primary then answers their resends.
+    /// Fails the FLUSHes and FUA writes that wait for durability, because the epoch or this primary has ended. The FUA
+    /// writes are already ordered; the next primary answers their resends.
     pub(super) fn end_flushes(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, refusal: Refusal) {
         for (request, waiter) in self.durability.end() {
             let refusal = match waiter {
@@ -125,7 +125,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// S4: a sequence is taken here, and never given back.
+    /// Assigns the next sequence number, then replicates and applies the write. A sequence is never given back (S4).
     pub(super) fn order(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
         let ClientWrite { request, client, operation, low_water, chunk, head, extent, kind, fua, trace, .. } = write;
         let version = Version { epoch: base.epoch(), sequence: base.last.next() };
@@ -153,7 +153,7 @@ impl<D: Clone> Primary<D> {
         self.flight.push(write, ticket, request, fua);
     }
 
-    /// S4: every copy has room before the write that needs it is ordered.
+    /// Reserves space for a new chunk on every secondary before its first write is ordered (S4).
     pub(super) fn reserve(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
         let chunk = write.chunk;
         for backup in &mut self.backups {
@@ -210,7 +210,7 @@ impl<D: Clone> Primary<D> {
         };
         match merged {
             _ if cancelled => cx.refuse(request, Refusal::Cancelled),
-            // Between the read and here the chunk was held, so nothing was ordered over the merged bytes (S15).
+            // The chunk has been locked since the read, so no write was ordered over the merged bytes (S15).
             Some((extent, data)) if !self.flight.is_full() => {
                 write.extent = extent;
                 write.kind = WriteKind::Data(data);
@@ -232,7 +232,7 @@ impl<D: Clone> Primary<D> {
         self.admit_again(base, cx, waiting.into());
     }
 
-    /// Ends a hold whose reason is gone.
+    /// Unlocks a chunk and readmits the writes that waited for it.
     pub(super) fn release(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, reserved: bool) {
         let Some(hold) = self.holds.release(chunk) else { return };
         let mut writes: Vec<ClientWrite<D>> = Vec::with_capacity(hold.waiting.len() + 1);
@@ -258,12 +258,12 @@ impl<D: Clone> Primary<D> {
     }
 
     pub(super) fn admit_again(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, writes: Vec<ClientWrite<D>>) {
-        // S4: zeros may leave nothing of a chunk and give its space back; whoever was queued behind them asks for it anew.
+        // S4: zeroing may empty the chunk and free its space, so writes queued behind it must reserve again.
         let mut emptied = false;
         for mut write in writes {
             match write.kind {
                 WriteKind::Zeroes => emptied = true,
-                // L14: whether its layer has the blocks was seen before it waited. What it was promised is still its own.
+                // L14: the check for existing blocks is stale after waiting. A reservation it holds stays valid.
                 WriteKind::Data(_) if write.head.is_above() => {
                     write.creates_chunk = write.head.room.is_none() && !base.planted.is(Bug::HeldWithoutRoom);
                 }
@@ -271,15 +271,15 @@ impl<D: Clone> Primary<D> {
             }
             self.on_write(base, cx, write);
         }
-        // A chunk that was held may have been passed over by the join.
+        // The resync may have skipped the chunk while it was locked.
         if let Some(join) = &mut self.join {
             join.sync_next(base, cx, &mut self.holds);
         }
     }
 
-    /// Commits and answers what is durable on every copy that counts: this one, the in-sync ones, and a joiner, which
-    /// counts until it is dropped, and which cannot be dropped while its proposal is open (S3). In a writeback pool what
-    /// they hold is answered, and the watermark and FLUSHes follow when it is durable (S14).
+    /// Commits and acknowledges the writes that are durable on the primary, all secondaries and the joiner. A joiner
+    /// counts until it is dropped, and cannot be dropped while its proposal is pending (S3). A writeback pool
+    /// acknowledges writes once they are in memory; the watermark and FLUSHes follow when they are durable (S14).
     pub(super) fn advance(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         // S4: a primary that could not apply a write acknowledges nothing after it.
         if !self.is_serving() || base.failed {
@@ -305,7 +305,7 @@ impl<D: Clone> Primary<D> {
         self.start_repairs(base, cx);
     }
 
-    /// A place of which so much has arrived everywhere that the write can go on that waited for that (L9).
+    /// Returns a chunk stack whose write was blocked by the L9 limit and can proceed.
     fn not_crowded(&self, base: &Base<D>) -> Option<ChunkId> {
         let most = base.most_apart();
         self.holds.not_crowded(|write| self.flight.bars(write.chunk, write.head.layer, write.extent, most))
@@ -323,7 +323,7 @@ impl<D: Clone> Primary<D> {
         self.flight.recycle(entry.waiting);
     }
 
-    /// S14: the watermark says durable on every copy that counts, as in a `sync` pool.
+    /// Advances a writeback pool's watermark, which means durable on all replicas as in a `sync` pool (S14).
     fn advance_watermark(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         if !base.is_writeback() {
             return;
@@ -346,13 +346,13 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Every write up to here was answered, or is with the others that the FLUSHes wait for.
+    /// Returns the highest sequence that has left the in-flight window: acknowledged, or only waiting for durability.
     pub(super) fn answered(&self, base: &Base<D>) -> Sequence {
         self.flight.front().map_or(base.last, |first| Sequence(first.write.version.sequence.0 - 1))
     }
 }
 
-/// Sends a copy everything in flight after a sequence, in order, under the same versions.
+/// Resends all in-flight writes after `after` to a secondary, in order and with their original versions.
 pub(super) fn resend<D: Clone>(
     base: &Base<D>,
     cx: &mut Cx<'_, D>,

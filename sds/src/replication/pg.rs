@@ -1,6 +1,6 @@
-//! One placement group's replica on one device: takes events, knows its role, fences by epoch and incarnation.
+//! One replica of a placement group: receives events, tracks its role, and fences by epoch and incarnation.
 //!
-//! The loop only dispatches; `primary`, `backup` and `joiner` decide.
+//! This module only dispatches; `primary`, `backup` and `joiner` implement the roles.
 
 use std::sync::Arc;
 
@@ -27,73 +27,73 @@ use super::types::{
 };
 use super::waits::Waits;
 
-/// See the module.
+/// The state machine of one PG replica.
 ///
-/// What the driver owes it: effects in order; events of one connection in order; `PeerDisconnected` before the next
-/// `PeerConnected`; configurations as they come; a `Tick` every `limits::TICK`. A `Pg` whose `status().failed` is set
-/// while it is the only in-sync copy cannot be replaced by another one: the driver opens the device anew.
+/// The driver must execute effects in order, deliver each connection's events in order, deliver `PeerDisconnected`
+/// before the next `PeerConnected`, pass on configurations as they arrive, and send a `Tick` every `limits::TICK`. If
+/// the only in-sync replica reports `status().failed`, no other can replace it, so the driver reopens the device.
 ///
-/// Lives as long as its device is open: a `Pg` made anew in the same life of the device would forget
-/// which primaries the device granted leases to.
+/// A `Pg` must live as long as its device is open: one recreated within the same incarnation would forget which
+/// primaries the device granted leases to.
 #[derive(Debug)]
 pub struct Pg<D> {
     pub(super) base: Base<D>,
     pub(super) role: Role<D>,
-    /// The latest first message of an epoch this copy has not heard of: taken up when the configuration is here.
+    /// The latest `Collect`, `JoinStart` or `HandBack` from a future epoch; handled when its configuration arrives.
     pub(super) early: Option<Message<D>>,
 }
 
 #[derive(Debug)]
 pub(super) enum Role<D> {
-    /// No configuration yet, or one that names another life of this device (S2): nothing is served, acknowledged
-    /// or granted.
+    /// There is no configuration yet, or it names another incarnation of this device (S2). The replica serves,
+    /// acknowledges and grants nothing.
     Outside,
-    /// In sync, ordering.
+    /// In sync; orders writes.
     Primary(Box<Primary<D>>),
-    /// In sync, following.
+    /// In sync; a secondary that applies the primary's writes.
     Backup(Backup),
-    /// In sync, but nobody is primary.
+    /// In sync, but the PG has no primary.
     Orphan,
-    /// Alive and not in sync.
+    /// Out of sync; waits for or receives a resync.
     Joiner(Joiner<D>),
 }
 
-/// For people and metrics.
+/// A replica's state, for status output and metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PgStatus {
-    /// What this copy is.
+    /// This replica's role.
     pub role: RoleName,
-    /// The epoch it knows.
+    /// This replica's epoch.
     pub epoch: Epoch,
-    /// Highest sequence here.
+    /// The highest sequence that this replica has applied or seen.
     pub last: Sequence,
-    /// Durable on every in-sync copy, as far as this copy knows.
+    /// The watermark: the highest sequence known to be durable on every in-sync replica.
     pub committed: Sequence,
     /// Ordered and uncommitted writes.
     pub in_flight: usize,
-    /// The joiner being filled, and how many chunks it still needs, once that is known.
+    /// The joiner being resynced, and the number of chunks left once that is known.
     pub joining: Option<(Member, Option<usize>)>,
-    /// Why a joiner is not filled, although it is there.
+    /// Why a resync is stalled.
     pub trouble: Option<JoinTrouble>,
-    /// This copy could not apply a write.
+    /// This replica could not apply a write.
     pub failed: bool,
 }
 
-/// What a copy is.
+/// A replica's role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoleName {
-    /// Not named by the configuration in this life.
+    /// The configuration does not name this incarnation of the device.
     Outside,
-    /// Primary, opening its epoch: this many chunks are still to be compared.
+    /// Primary that is still reconciling its new epoch.
     Opening {
         /// Chunks still to compare; zero while lists are collected or leases are waited for.
         remaining: usize,
     },
-    /// Primary, answering.
+    /// Primary that is serving clients.
     Serving,
-    /// Backup; whether the primary has opened it in this epoch.
+    /// Secondary.
     Backup {
-        /// Whether it takes writes.
+        /// Whether it has been reconciled in this epoch and accepts writes.
         opened: bool,
     },
     /// In sync without a primary.
@@ -103,7 +103,7 @@ pub enum RoleName {
 }
 
 impl<D: Clone> Pg<D> {
-    /// For a device just opened; `leases` are the device's.
+    /// Creates the replica for a newly opened device. `leases` are that device's leases.
     pub fn new(id: PgId, own: Member, recovered: Recovered, leases: &Leases) -> Self {
         Self::with_planted(id, own, recovered, leases, Planted::default())
     }
@@ -146,27 +146,27 @@ impl<D: Clone> Pg<D> {
         Self { base, role: Role::Outside, early: None }
     }
 
-    /// The epoch this copy is in: what a lease grant says of this group. None: nothing may be granted (S2).
+    /// Returns the epoch to list for this PG in lease grants; `None` if no lease may be granted (S2).
     pub fn epoch(&self) -> Option<Epoch> {
         self.base.config.as_ref().map(|config| config.epoch)
     }
 
-    /// The configuration this copy knows.
+    /// Returns this replica's current configuration.
     pub fn config(&self) -> Option<&CoreConfig> {
         self.base.config.as_ref()
     }
 
-    /// Whether acknowledged means held (S14): then the driver says what is.
+    /// Returns whether the pool is writeback (S14), in which case the driver must send `Event::Held`.
     pub fn is_writeback(&self) -> bool {
         self.base.is_writeback()
     }
 
-    /// Whether a read or write would be taken now.
+    /// Returns whether this replica is a primary that accepts reads and writes.
     pub fn is_serving(&self) -> bool {
         matches!(&self.role, Role::Primary(primary) if primary.is_serving() && !self.base.failed)
     }
 
-    /// Whether a read would be answered at this moment.
+    /// Returns whether this replica is serving and holds all the leases needed for a read.
     pub fn may_read(&self, now: Time, leases: &Leases) -> bool {
         match &self.role {
             Role::Primary(primary) if self.is_serving() => {
@@ -176,10 +176,10 @@ impl<D: Clone> Pg<D> {
         }
     }
 
-    /// S13: whether zeroing a chunk that has no data here would change nothing, on any copy, now or after whatever fails. Then
-    /// it is a read that finds zeros, and nobody need order it. `found` is the chunk as the store has it, if it has it.
+    /// Returns whether a chunk without local data is zeros on every replica and stays so after any failure (S13).
+    /// Zeroing it is then a read and need not be ordered. `found` is the store's entry for the chunk, if any.
     pub fn reads_zeros(&self, now: Time, leases: &Leases, found: Option<ChunkEntry>) -> bool {
-        // What is not durable everywhere may yet be undone, and then the data before it is back (S5, S14).
+        // A write that is not durable everywhere may be rolled back, which restores the old data (S5, S14).
         let settled = |version: Version| version.sequence <= self.base.committed;
         let settled = found.is_none_or(|entry| entry.version.is_some_and(settled));
         let (settled, leaseless) =
@@ -187,7 +187,7 @@ impl<D: Clone> Pg<D> {
         settled && (self.may_read(now, leases) || (leaseless && self.is_serving()))
     }
 
-    /// For people and metrics.
+    /// Returns the state for status output and metrics.
     pub fn status(&self) -> PgStatus {
         let (role, in_flight, joining) = match &self.role {
             Role::Outside => (RoleName::Outside, 0, None),
@@ -214,8 +214,8 @@ impl<D: Clone> Pg<D> {
         PgStatus { role, epoch: self.base.epoch(), last, committed, in_flight, joining, trouble, failed }
     }
 
-    /// L11: whether layers of a place may be merged here now. While another copy is told what this one has, and until it has sent in
-    /// what they differ, they stay: of two blocks that become one, an image may name only the upper one.
+    /// Returns whether the layers of this chunk stack may be merged (L11). They may not between sending checksums to
+    /// the primary and receiving its delta: the delta may name only the upper of two blocks that a merge would combine.
     pub fn may_merge(&self, place: ChunkId) -> bool {
         match &self.role {
             Role::Backup(backup) => !backup.is_compared(place),
@@ -224,7 +224,7 @@ impl<D: Clone> Pg<D> {
         }
     }
 
-    /// What is asked for of `Event::SyncPermit`; changes with every event.
+    /// Returns the resync's demand for `Event::SyncPermit`. Any event may change it.
     pub fn demand(&self) -> Demand {
         match &self.role {
             Role::Primary(primary) => primary.join.as_ref().map(Join::demand).unwrap_or_default(),
@@ -232,17 +232,17 @@ impl<D: Clone> Pg<D> {
         }
     }
 
-    /// The executed operations that clients may send again (S7).
+    /// Returns the executed operations that clients may resend (S7).
     pub fn operations(&self) -> OperationSnapshot {
         self.base.operations.snapshot()
     }
 
-    /// Forgets operations of clients that will never ask again, because their volumes are deleted.
+    /// Drops the operation records of clients for which `gone` is true, because their volumes were deleted.
     pub fn forget_clients(&mut self, gone: impl Fn(ClientKey) -> bool) {
         self.base.operations.forget(gone);
     }
 
-    /// Takes one event and appends what is to be done, in order.
+    /// Handles one event and appends the resulting effects to `out`, in order.
     pub fn handle(&mut self, now: Time, leases: &Leases, event: Event<D>, out: &mut Vec<Effect<D>>) {
         let cx = &mut Cx { now, leases, out };
         let base = &mut self.base;
@@ -375,7 +375,7 @@ impl<D: Clone> Pg<D> {
                 base.jitter = jitter;
                 primary.on_tick(base, cx);
             }
-            // Answers to what an earlier role asked for.
+            // Completions and events that were meant for an earlier role.
             (
                 Event::Cancel { .. }
                 | Event::Merged { .. }
@@ -395,7 +395,7 @@ impl<D: Clone> Pg<D> {
         }
     }
 
-    /// S9: a request for another epoch, or to a copy that is not the primary.
+    /// Rejects a request that names another epoch or was sent to a replica other than the primary (S9).
     fn refuse_request(&self, cx: &mut Cx<'_, D>, request: RequestId, named: Epoch) {
         let epoch = self.base.epoch();
         if named > epoch {
@@ -416,14 +416,14 @@ impl<D: Clone> Pg<D> {
             }
             return;
         }
-        // S6: what this device granted to the primary of the epoch it leaves. Grants name the epoch, so no other
-        // primary can have used one of this device's.
+        // S6: record the lease granted to the previous epoch's primary. Grants name the epoch, so no other primary can
+        // have used one from this device.
         if let Some(old) = base.config.as_ref().and_then(CoreConfig::primary_member)
             && old != base.own
         {
             base.waits.holder(cx.now, old, cx.leases.lapses(old));
         }
-        // Nobody can have read before the first epoch; and if that names this life, no earlier life can have granted.
+        // No reads precede epoch 1; if it names this incarnation, no earlier one can have granted a lease.
         if config.epoch == Epoch(1) && config.in_sync.contains(&base.own) {
             base.waits.nothing_was_granted();
         }
@@ -438,7 +438,7 @@ impl<D: Clone> Pg<D> {
         }
     }
 
-    /// S2: only this life of this copy is spoken to, only by members of the same epoch.
+    /// Dispatches a message if it is from the current epoch and addressed to this incarnation (S2).
     fn on_message(&mut self, cx: &mut Cx<'_, D>, message: Message<D>) {
         let base = &mut self.base;
         if message.pg != base.id {
@@ -464,7 +464,7 @@ impl<D: Clone> Pg<D> {
             return;
         }
         let Message { from, body, .. } = message;
-        // Whoever speaks in this epoch has left all earlier ones.
+        // A message in this epoch proves that its sender has left all earlier ones.
         base.waits.handed_back(from);
         match &mut self.role {
             Role::Primary(primary) => primary.on_message(base, cx, from, body),
@@ -488,7 +488,7 @@ impl<D: Clone> Pg<D> {
         }
     }
 
-    /// S4: a copy that cannot apply an ordered write leaves before anything later is acknowledged.
+    /// S4: a replica that cannot apply an ordered write must leave before any later write is acknowledged.
     fn on_store_failed(&mut self, cx: &mut Cx<'_, D>, no_space: bool) {
         let base = &mut self.base;
         (base.failed, base.no_space) = (true, no_space);
@@ -505,7 +505,7 @@ impl<D: Clone> Pg<D> {
     }
 }
 
-/// Ends a role; returns what a primary had ordered.
+/// Ends a role. Returns the in-flight writes if the role was primary.
 pub(super) fn leave<D: Clone>(role: Role<D>, base: &mut Base<D>, cx: &mut Cx<'_, D>) -> Option<Flight<D>> {
     base.end_promises(cx);
     match role {
@@ -526,8 +526,8 @@ pub(super) fn leave<D: Clone>(role: Role<D>, base: &mut Base<D>, cx: &mut Cx<'_,
     }
 }
 
-/// S6: who was primary and is not any more says so to the one that is, which else would wait until its leases lapse. A
-/// backup says it by its answer to `Collect`; this one may have no place in the group any more.
+/// Returns a former primary's leases, so that the new primary need not wait for them to expire (S6). A secondary's
+/// reply to `Collect` does the same, but this replica may have left the PG.
 fn hand_back<D: Clone>(was_primary: bool, base: &Base<D>, cx: &mut Cx<'_, D>) {
     let primary = base.config.as_ref().and_then(CoreConfig::primary_member);
     if let Some(primary) = primary.filter(|primary| was_primary && *primary != base.own) {
@@ -535,17 +535,17 @@ fn hand_back<D: Clone>(was_primary: bool, base: &Base<D>, cx: &mut Cx<'_, D>) {
     }
 }
 
-/// Ends a failure: the store takes changes again.
+/// Clears the failed state, so that the store accepts changes again.
 pub(super) fn accept_changes<D: Clone>(base: &mut Base<D>, cx: &mut Cx<'_, D>) {
     (base.failed, base.no_space, base.behind) = (false, false, false);
     let ticket = base.ticket();
     cx.emit(Effect::ClearFailure { ticket });
 }
 
-/// The role the configuration gives this life of this copy.
+/// Enters the role that the configuration assigns to this incarnation.
 fn enter<D: Clone>(base: &mut Base<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>, flight: Option<Flight<D>>) -> Role<D> {
     if base.behind && base.config.as_ref().is_some_and(|config| config.forced) {
-        // S12: the operator accepts what is lost.
+        // S12: the operator has accepted the data loss.
         accept_changes(base, cx);
     }
     let Some(config) = &base.config else { return Role::Outside };
@@ -566,7 +566,7 @@ fn enter<D: Clone>(base: &mut Base<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>,
     match (named, primary) {
         (true, Some(primary)) => Role::Backup(Backup::new(primary)),
         (true, None) => Role::Orphan,
-        // In sync in an earlier life: the MDM will name this one, and until then no chunk may become unsynced.
+        // An earlier incarnation is in sync. The MDM will name this one; until then no chunk may become unsynced.
         (false, _) if config.in_sync.iter().any(|member| member.device == base.own.device) => Role::Outside,
         (false, primary) => Role::Joiner(Joiner::new(primary)),
     }

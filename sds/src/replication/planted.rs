@@ -1,106 +1,106 @@
-//! Bugs on purpose: each breaks one rule, and the simulator must notice. None can be planted outside tests.
+//! Injected bugs. Each breaks one rule, and the simulator must detect it. They can be enabled only in tests.
 
-/// One rule broken.
+/// A deliberate violation of one rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bug {
-    /// S1: an epoch opens without making the copies equal.
+    /// S1: a new epoch skips reconciliation.
     SkipReconcile,
-    /// S26: a copy that came back with older files is taken to have what it had.
+    /// S26: a replica that restarted from older files is trusted to be up to date.
     TrustOldFiles,
-    /// S2: a membership is taken to name a device, not one life of it.
+    /// S2: membership ignores the incarnation.
     AcceptOldIncarnation,
     /// S3: acknowledgements do not wait for a joiner.
     JoinerNotAwaited,
-    /// S10: a joiner that does not answer is waited for.
+    /// S10: an unresponsive joiner is never dropped.
     KeepSilentJoiner,
-    /// S4: a backup applies what follows a missing write.
+    /// S4: a secondary applies writes after a gap.
     AcceptGap,
     /// S4: writes are acknowledged when they are durable on the primary alone.
     AckBeforeBackup,
     /// S5: a read may return an uncommitted write.
     DirtyRead,
-    /// S5: the lease is not looked at after the data was read.
+    /// S5: reads do not check leases.
     ReadWithoutLease,
-    /// S13: zeros that are not durable everywhere are taken to be there for good.
+    /// S13: a chunk is reported as zeros before the zeroing is durable everywhere.
     ZerosInFlight,
-    /// S13: who has no lease says what is zeros.
+    /// S13: a primary without leases reports chunks as zeros.
     ZerosWithoutLease,
-    /// S6: a new primary does not wait for what was granted to the old one.
+    /// S6: a new primary does not wait for the old primary's lease to expire.
     NoLeaseWait,
-    /// S6: a primary that hears of a newer epoch hands its leases back before it has left its own.
+    /// S6: a primary that learns of a newer epoch returns its leases before it has stepped down.
     HandBackBeforeLeaving,
-    /// S8: a device that does not answer is taken for dead.
+    /// S8: a timeout counts as proof of death.
     #[cfg(test)]
     SilenceIsProof,
-    /// S11: a primary answers although the MDM may yet choose another copy.
+    /// S11: a primary serves before its activation is committed.
     AnswerUnactivated,
-    /// A copy that is to move is dropped before the new one is in sync.
+    /// A replica that is being moved is deleted before its replacement is in sync.
     #[cfg(test)]
     DropLeaving,
-    /// S19: a copy that lost its place is dropped before the row of its configuration.
+    /// S19: a stale replica's chunks are deleted before its configuration row.
     #[cfg(test)]
     DropChunksFirst,
-    /// A copy that is half dropped takes part in its group.
+    /// A partly deleted replica takes part in its PG.
     #[cfg(test)]
     ActOnHalfCopy,
-    /// S25: a copy that was dropped still claims what it had.
+    /// S25: a deleted replica keeps its watermark.
     #[cfg(test)]
     KeepMarkOfDropped,
-    /// S25: a copy that is being filled takes over its primary's watermark before it has everything.
+    /// S25: a joiner adopts the primary's watermark before its resync is complete.
     MarkWhileFilled,
-    /// S25: a watermark counts whatever configurations it is of.
+    /// S25: a watermark is trusted regardless of its volatility id.
     MarkOfOtherLineage,
-    /// S13: a block that cannot be read is put back whatever the version of the chunk is, here and there.
+    /// S13: an unreadable block is repaired from a different chunk version.
     RepairFromOtherVersion,
-    /// S4: space that was set aside for a write that is not ordered stays so.
+    /// S4: the reservations of writes that were never ordered are not released.
     KeepReservations,
-    /// S13: a copy that seems to differ is made equal while writes go on.
+    /// S13: scrub overwrites a differing replica without locking the chunk.
     MendWhileWritten,
-    /// S13: a copy that does not answer is taken not to have a block either.
+    /// S13: an unresponsive replica is assumed to lack the block too.
     SilenceIsLoss,
-    /// S13: a block that differs from its checksum here is given to the other copies.
+    /// S13: a block that fails its checksum on the primary is sent to the other replicas.
     RepairUnverified,
     /// S7: a resent operation is ordered again.
     ForgetOperations,
-    /// S7: undoing a chunk's writes leaves their operation ids.
+    /// S7: rolling back a chunk's writes keeps their operation ids.
     KeepUndoneOperations,
     /// S10: blocks change under the old version.
     SkipUnsyncedMark,
-    /// S10: writes ordered while the lists are taken are taken to be synced.
+    /// S10: chunks written while the version lists are being read are considered synced.
     ForgetDirtyDuringList,
     /// L8: a read waits for uncommitted writes of its own layer alone.
     ReadByLayer,
-    /// L9: however much of a place is in flight in several layers, more is ordered.
+    /// L9: in-flight writes to several layers of a chunk stack are not limited.
     NeverBar,
-    /// L11: a copy merges by a tree that others have not heard of.
+    /// L11: a replica merges layers using a tree that other replicas do not know yet.
     #[cfg(test)]
     MergeUnknown,
-    /// L11: a copy merges before the map is in force that goes with the permission.
+    /// L11: a replica merges layers before it has applied the map that permits the merge.
     #[cfg(test)]
     MergeBeforeMap,
-    /// L14: a write that waited is ordered with what was seen of its layer before.
+    /// L14: a queued write is ordered without rechecking whether it needs a reservation.
     HeldWithoutRoom,
-    /// S14: a FLUSH that names memory that is gone succeeds.
+    /// S14: a FLUSH with an old volatility id succeeds.
     FlushOfOtherMemory,
-    /// S14: a FLUSH does not wait for the other copies' disks.
+    /// S14: a FLUSH does not wait for the secondaries' disks.
     FlushHereAlone,
     /// S14: a FUA write is answered when it is in memory.
     AnswerFuaWhenHeld,
-    /// S14: the watermark that is persisted says held, not durable.
+    /// S14: the persisted watermark covers writes that are only in memory.
     WatermarkOfMemory,
-    /// S14: the MDM keeps the volatility id when every copy has restarted.
+    /// S14: the MDM keeps the volatility id after every replica has restarted.
     #[cfg(test)]
     KeepVolatility,
-    /// S2: the MDM takes a restarted copy of a writeback pool for one that kept its memory.
+    /// S2: the MDM assumes that a restarted replica of a writeback pool kept its memory.
     #[cfg(test)]
     RestartStaysInSync,
-    /// Of two halves of a group one does not know what was executed.
+    /// S25: the new PG of a split loses its operation records.
     HalfForgetsOperations,
-    /// Nor which sequences were given.
+    /// S25: the new PG of a split forgets which sequences were assigned.
     HalfForgetsOrder,
-    /// Nor whom this device granted leases to.
+    /// S25: the new PG of a split forgets the leases that this device granted.
     HalfForgetsGrants,
-    /// A copy goes on in its role while its chunks are sorted.
+    /// S25: a replica keeps its role during a PG split.
     SortBesideRole,
 }
 

@@ -1,8 +1,8 @@
-//! The primary: orders writes, has them applied everywhere, commits and answers them; answers reads.
+//! The primary role: orders, replicates, commits and acknowledges writes, and serves reads.
 //!
-//! This file has the epoch's life and what the other copies say; `ordering` has the write path and `reads` the read
-//! path, `reconcile` opens the epoch, `join` brings a joiner in, `holds` keeps what waits, `membership` decides whom to
-//! propose.
+//! This file has the epoch's lifecycle and handles the other replicas' messages. `ordering` is the write path, `reads`
+//! the read path, `reconcile` opens the epoch, `join` resyncs a joiner, `holds` locks chunks, and `membership` proposes
+//! configuration changes.
 
 use pflex_proto::ids::{ChunkId, Member};
 
@@ -25,16 +25,16 @@ use super::scrub::Scrub;
 use super::stream::Stream;
 use super::types::{ChunkEntry, ChunkImage, Extent, JoinTrouble, Refusal, Round, ScrubOutcome, Time};
 
-/// See the module.
+/// The state of a primary in one epoch.
 #[derive(Debug)]
 pub(super) struct Primary<D> {
     pub(super) phase: Phase,
-    /// The other in-sync copies; filled when the epoch is opened.
+    /// The secondaries; empty until reconciliation ends.
     pub(super) backups: Vec<Stream>,
     pub(super) join: Option<Join>,
     pub(super) membership: Membership,
     pub(super) flight: Flight<D>,
-    /// What was answered before it was durable everywhere, and who waits for that (S14).
+    /// Writeback pools: writes that are not yet durable everywhere, and the requests waiting for them (S14).
     pub(super) durability: Durability,
     pub(super) reads: Reads<D>,
     pub(super) holds: Holds<D>,
@@ -44,18 +44,18 @@ pub(super) struct Primary<D> {
     pub(super) scrub: Option<Scrub>,
 }
 
-/// How far the epoch is.
+/// The primary's phase within its epoch.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// S1 and S6: nothing is answered yet.
+    /// Reconciling and waiting for old leases; requests are rejected (S1, S6).
     Opening(Reconcile),
     /// Requests are answered.
     Serving,
 }
 
 impl<D: Clone> Primary<D> {
-    /// Opens an epoch. `flight` are the writes this copy ordered as primary of the epoch before: they are in its own
-    /// store, so reconciliation commits them (S1).
+    /// Starts a new epoch. `flight` has the writes that this replica ordered as primary of the previous epoch. They are
+    /// in its own store, so reconciliation commits them (S1).
     pub(super) fn open(base: &mut Base<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>, flight: Flight<D>) -> Self {
         let own = base.own;
         let others: Vec<Member> = base.config.iter().flat_map(|config| &config.in_sync).copied().collect();
@@ -80,7 +80,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// The epoch is over. What is ordered goes on in the next one, if this copy is primary again.
+    /// Ends the epoch. Returns the in-flight writes, which carry over if this replica stays primary.
     pub(super) fn close(mut self, base: &Base<D>, cx: &mut Cx<'_, D>) -> Flight<D> {
         self.give_up_scrub(cx);
         let refusal = Refusal::WrongEpoch { epoch: base.epoch() };
@@ -94,7 +94,7 @@ impl<D: Clone> Primary<D> {
         self.flight
     }
 
-    /// Answers the writes of a copy that is primary no more: the next primary knows them or not.
+    /// Fails a former primary's in-flight writes with `OutcomeUnknown`: the next primary may or may not have them.
     pub(super) fn abandon(mut flight: Flight<D>, base: &Base<D>, cx: &mut Cx<'_, D>) {
         while let Some(entry) = flight.pop_front() {
             for request in entry.waiting {
@@ -121,7 +121,7 @@ impl<D: Clone> Primary<D> {
     }
 
     pub(super) fn on_message(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, from: Member, body: Body<D>) {
-        // Memory is ahead of the store here: nothing of it may reach another copy.
+        // After a store failure, in-memory state is ahead of the store and must not reach another replica.
         if base.failed {
             return;
         }
@@ -195,8 +195,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Drops the joiner without an epoch change and lets its waiters go on (S10), unless it is proposed: then it
-    /// counts until the outcome is known (S3).
+    /// Aborts the resync without an epoch change and releases the writes waiting for it (S10). Does nothing once the
+    /// joiner has been proposed, because it then counts until the outcome is known (S3).
     pub(super) fn drop_joiner(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, trouble: Option<JoinTrouble>) {
         let proposed = self.join.as_ref().is_some_and(|join| self.membership.proposes(join.member()));
         if proposed && !base.planted.is(Bug::JoinerNotAwaited) || base.planted.is(Bug::KeepSilentJoiner) {
@@ -247,10 +247,9 @@ impl<D: Clone> Primary<D> {
                     join.on_difference(base, cx, round, chunk, image);
                 }
             }
-            // What the primary cannot read it cannot give to others: another copy should be primary.
+            // A primary cannot reconcile a chunk that it cannot read, so another replica should take over.
             (Phase::Opening(_), None) => self.fail(base, cx),
-            // Another in-sync copy may have what is missing; if not, the chunk waits until it can be read again, and the
-            // others go on.
+            // Try to repair the chunk from a secondary. Failing that, defer it and continue with the other chunks.
             (Phase::Serving, None) => {
                 if self.join.as_mut().is_some_and(|join| join.may_repair(round, chunk)) {
                     match self.elsewhere(base) {
@@ -284,7 +283,7 @@ impl<D: Clone> Primary<D> {
         self.advance(base, cx);
     }
 
-    /// This copy cannot apply an ordered write: it stops serving and gives the group up (S4).
+    /// Stops serving and steps down, because this replica cannot apply an ordered write (S4).
     pub(super) fn fail(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         base.failed = true;
         let flight = std::mem::take(&mut self.flight);
@@ -302,8 +301,8 @@ impl<D: Clone> Primary<D> {
         self.membership.give_up(base, cx);
     }
 
-    /// Ends the opening once all copies are equal (S1), all is durable here too, no earlier primary can still read (S6),
-    /// and the MDM knows that this one answers (S11).
+    /// Starts serving once all replicas are equal (S1), all local changes are durable, no earlier primary can still
+    /// serve reads (S6), and the MDM has committed the activation (S11).
     pub(super) fn try_serve(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let Phase::Opening(reconcile) = &self.phase else { return };
         let lapsed = base.waits.are_over(cx.now, cx.leases) || base.planted.is(Bug::NoLeaseWait);
@@ -311,23 +310,23 @@ impl<D: Clone> Primary<D> {
             return;
         }
         let Some(opened) = reconcile.opened() else { return };
-        // What is served from here on is a mark for others (S25): this copy has to remember it as well.
+        // `last` becomes the other replicas' watermark (S25), so this replica must persist it first.
         if base.last > base.floor {
             let operations = base.operations.snapshot();
             return base.replace_operations(cx, operations);
         }
-        // S11, as the very last: until this is committed the MDM may choose another copy, and the later it does, the fewer
-        // failures make those that left stale for nothing.
+        // S11: activate last. Until then the MDM may still choose a replica that has left, so a late activation means
+        // that fewer failures make such replicas stale needlessly.
         if base.is_to_be_activated() {
             return self.membership.activate(base, cx);
         }
         self.phase = Phase::Serving;
         self.backups = opened.into_iter().map(|(member, round)| Stream::new(member, round, base.last)).collect();
-        // Everything this copy has is now everywhere: the writes in flight from the epoch before, too.
+        // Every replica has all of this replica's writes, including those in flight from the previous epoch.
         base.committed = base.last;
         base.is_in_line();
         if !self.holds_leases(base, cx) {
-            // Who heard of the epoch later could not grant for it when it began.
+            // Secondaries that learned of the epoch late could not grant leases for it at the first request.
             cx.emit(Effect::RenewLeases);
         }
         while let Some(entry) = self.flight.pop_front() {
@@ -420,7 +419,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// S26: a copy that came back with older files never leads, and is filled like a new one. So is one that differs by too much (L9).
+    /// Removes a replica that restarted from older files (S26) or differs too much (L9), so that it gets a resync.
+    /// Hands the primary role to a replica that has newer writes (S26).
     fn exclude_older(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let Phase::Opening(reconcile) = &self.phase else { return };
         if let Some(member) = reconcile.apart() {
@@ -440,7 +440,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// The joiners changed within the epoch.
+    /// Handles a change of the joiner list within the epoch.
     pub(super) fn on_joiners(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>) {
         self.membership.set_joiners(joiners);
         let lost = self.join.as_ref().is_some_and(|join| !self.membership.may_join(join.member()));
@@ -450,13 +450,13 @@ impl<D: Clone> Primary<D> {
         self.start_join(base, cx);
     }
 
-    /// S11: from now on nobody else is chosen without this copy's word.
+    /// Handles the committed activation, after which the MDM promotes only replicas of this in-sync set (S11).
     pub(super) fn on_activated(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         self.membership.activated();
         self.try_serve(base, cx);
     }
 
-    /// The open proposal can never commit: its joiner counts no more (S3).
+    /// Handles a rejected proposal. A joiner that it proposed stops counting and is dropped (S3).
     pub(super) fn on_rejected(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let proposed = self.join.as_ref().is_some_and(|join| self.membership.proposes(join.member()));
         self.membership.rejected(base, cx.now);

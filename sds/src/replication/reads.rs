@@ -1,8 +1,8 @@
 //! Reads at the primary (S5).
 //!
-//! The store is read at once; what matters comes after. When the data is there, the epoch must be the same (a new
-//! epoch empties this table), the lease must still hold, and the answer waits until every overlapping write that was
-//! ordered by then is committed: the data may hold it. Writes ordered later cannot be in the data.
+//! The store is read immediately, and the checks follow when the data arrives. The epoch must be unchanged (a new epoch
+//! empties this table) and the leases must still be valid. The reply waits until every overlapping write ordered by
+//! then has committed, because the data may include it. Writes ordered later cannot be in the data.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -19,7 +19,7 @@ use super::primary::Primary;
 use super::repairs::{Elsewhere, Repaired, Wanted};
 use super::types::{Extent, Head, Outcome, Refusal, RequestId};
 
-/// A read whose data is there and which waits for overlapping writes.
+/// A read that has its data and waits for overlapping writes to commit.
 #[derive(Debug)]
 struct Parked<D> {
     request: RequestId,
@@ -27,7 +27,7 @@ struct Parked<D> {
     data: D,
 }
 
-/// A read that the store is asked for, or that waits until its blocks are repaired.
+/// A read that waits for the store, or for the repair of its blocks.
 #[derive(Clone, Debug)]
 struct Reading {
     chunk: ChunkId,
@@ -36,7 +36,7 @@ struct Reading {
     repaired: Repaired,
 }
 
-/// See the module.
+/// A primary's reads in flight.
 #[derive(Debug)]
 pub(super) struct Reads<D> {
     reading: HashMap<RequestId, Reading>,
@@ -58,7 +58,7 @@ impl<D> Reads<D> {
         self.reading.insert(request, Reading { chunk, head, extent, repaired: Repaired::No });
     }
 
-    /// A repair of its blocks has ended. What it is of; none: it was given up with its epoch.
+    /// Records a repair's result and returns the parameters to retry the read; `None` if the read was aborted.
     pub(super) fn again(
         &mut self,
         request: RequestId,
@@ -73,14 +73,14 @@ impl<D> Reads<D> {
         self.parked.push(Parked { request, until, data });
     }
 
-    /// One that need not wait any longer.
+    /// Removes and returns one parked read whose overlapping writes have committed.
     pub(super) fn release(&mut self, committed: Sequence) -> Option<(RequestId, D)> {
         let ready = self.parked.iter().position(|parked| parked.until <= committed)?;
         let Parked { request, data, .. } = self.parked.swap_remove(ready);
         Some((request, data))
     }
 
-    /// Gives all up: the epoch is over. In the order of the requests, so that a seed gives one run.
+    /// Removes all reads at the end of the epoch. Sorted by request id to keep simulations deterministic.
     pub(super) fn drain(&mut self) -> Vec<RequestId> {
         let reading = self.reading.drain().map(|(request, _)| request);
         let mut requests: Vec<_> = reading.chain(self.parked.drain(..).map(|parked| parked.request)).collect();
@@ -123,7 +123,7 @@ impl<D: Clone> Primary<D> {
             };
             return cx.refuse(request, refusal);
         };
-        // S5: what was read may be a write that is not committed.
+        // S5: the data may include an uncommitted write.
         let only = base.planted.is(Bug::ReadByLayer).then_some(reading.head.layer);
         match self.flight.last_overlapping(chunk, extent, only) {
             Some(until) if !base.planted.is(Bug::DirtyRead) => self.reads.park(request, until, data),
@@ -138,8 +138,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// S5: the lease is looked at last. While it holds no other primary can have answered a write, so the data is what
-    /// was committed at this moment.
+    /// Replies to a read, checking the leases last (S5). While they are valid, no other primary can have acknowledged a
+    /// write, so the data is the latest committed.
     pub(super) fn answer_read(&self, base: &Base<D>, cx: &mut Cx<'_, D>, request: RequestId, data: D) {
         if self.holds_leases(base, cx) && !base.failed {
             cx.emit(Effect::Reply { request, outcome: Outcome::Read { data } });
@@ -148,7 +148,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// A lease from every copy that could be promoted: the in-sync ones and a proposed joiner (S3, S6). Alone, none.
+    /// Returns whether this primary has a lease from every replica that could be promoted: the secondaries and a
+    /// proposed joiner (S3, S6). A sole replica needs none.
     pub(super) fn holds_leases(&self, base: &Base<D>, cx: &Cx<'_, D>) -> bool {
         let joiner = self.join.iter().filter(|join| self.membership.proposes(join.member())).map(Join::member);
         let mut granters = self.backups.iter().map(|backup| backup.member).chain(joiner);

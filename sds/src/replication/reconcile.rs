@@ -1,9 +1,8 @@
-//! S1 at the primary: a new epoch opens with all in-sync copies equal.
+//! Reconciliation (S1): the primary makes all in-sync replicas equal before it serves a new epoch.
 //!
-//! Collect from every copy what it has above its watermark; list the same here, above the lowest of those watermarks;
-//! where versions differ, the primary's chunk wins, with its operation ids; then each copy is opened with the
-//! primary's operation table. A chunk listed by nobody has its last write at or below some watermark, so it was
-//! durable everywhere.
+//! Each secondary lists its chunks above its watermark, and the primary lists its own above the lowest watermark. Where
+//! versions differ, the primary's chunk and its operation ids win. Each secondary then gets the primary's operation
+//! table. A chunk in no list was last written at or below some watermark, so it is durable everywhere.
 
 use std::collections::HashMap;
 
@@ -16,22 +15,22 @@ use super::message::Body;
 use super::planted::Bug;
 use super::types::{ChunkEntry, ChunkImage, Round, Time};
 
-/// One other in-sync copy.
+/// The reconciliation state of one secondary.
 #[derive(Debug)]
 struct Peer {
     member: Member,
     round: Round,
     stage: Stage,
-    /// The highest sequence that it ever had.
+    /// The highest sequence that the secondary has ever had.
     highest: Sequence,
-    /// Since when it owes an answer, or its connection is down.
+    /// Since when a reply has been outstanding or the connection has been down.
     owes_since: Time,
     watermark: Sequence,
     theirs: HashMap<ChunkId, Option<Version>>,
     to_fix: Vec<ChunkId>,
-    /// Being compared: whether it is the peer's turn, not the own store's.
+    /// Chunks being compared: `true` while waiting for the peer, `false` while waiting for the local store.
     fixing: HashMap<ChunkId, bool>,
-    /// A place differs by more than one message and one record can put right (L9).
+    /// A chunk stack differs by more than fits into one message and one journal record (L9).
     is_apart: bool,
 }
 
@@ -52,7 +51,7 @@ enum Own {
     Listed,
 }
 
-/// See the module.
+/// The primary's state during reconciliation.
 #[derive(Debug)]
 pub(super) struct Reconcile {
     peers: Vec<Peer>,
@@ -60,7 +59,7 @@ pub(super) struct Reconcile {
 }
 
 impl Reconcile {
-    /// With these other in-sync copies.
+    /// Starts reconciling with the secondaries `others`.
     pub(super) fn start<D: Clone>(base: &mut Base<D>, cx: &mut Cx<'_, D>, others: &[Member]) -> Self {
         let peers = others.iter().map(|member| Peer::new(*member, cx.now)).collect();
         let mut reconcile = Self { peers, own: Own::Waiting };
@@ -68,7 +67,7 @@ impl Reconcile {
         reconcile
     }
 
-    /// From the beginning with everybody: what a copy said before its connection broke may no longer be so.
+    /// Starts over with all secondaries: what one reported before its connection broke may be stale.
     fn restart<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         self.own = Own::Waiting;
         for peer in &mut self.peers {
@@ -90,13 +89,13 @@ impl Reconcile {
         }
     }
 
-    /// A copy that has owed an answer for too long. Who has just come back leaves it to the MDM to give the others up: they may
-    /// know that its files are older (S26), and after a power cut hosts do not start in the same second.
+    /// Returns a secondary that has timed out. A newly restarted primary waits longer and lets the MDM remove them:
+    /// they may know that its files are stale (S26), and hosts do not boot simultaneously after a power loss.
     pub(super) fn silent<D: Clone>(&self, base: &Base<D>, now: Time) -> Option<Member> {
         let patience = if base.in_line { BACKUP_SILENT } else { RETURNS_SILENT };
         let owes = |peer: &&Peer| match peer.stage {
             Stage::Unreached | Stage::Collecting | Stage::Opening => true,
-            // A slow store here must not look like a silent peer.
+            // A slow local store must not count as a peer timeout.
             Stage::Fixing => peer.fixing.values().any(|theirs| *theirs),
             Stage::Collected | Stage::Opened => false,
         };
@@ -104,26 +103,27 @@ impl Reconcile {
         self.peers.iter().filter(owes).find(late).map(|peer| peer.member)
     }
 
-    /// Everybody has said what it has, and nothing is compared yet.
+    /// Returns whether all secondaries have sent their lists and the comparison has not begun.
     fn is_collected(&self) -> bool {
         self.own == Own::Waiting && self.peers.iter().all(|peer| peer.stage == Stage::Collected)
     }
 
-    /// S26: a copy that cannot have had everything that is committed, because somebody knows a committed sequence above all
-    /// that it ever had. Its files are older than its membership, and nothing is compared with it.
+    /// Returns a replica whose highest sequence is below some replica's watermark, so that it lacks committed writes
+    /// (S26). It restarted from older files and must not be compared with.
     pub(super) fn lost_writes<D: Clone>(&self, base: &Base<D>) -> Option<Member> {
         if !self.is_collected() || base.planted.is(Bug::TrustOldFiles) {
             return None;
         }
         let committed = self.peers.iter().map(|peer| peer.watermark).fold(base.committed, Sequence::max);
-        // Not `last`: that has heard of the others' sequences by now.
+        // Use `floor`: `last` may include sequences learned from other replicas.
         let own = std::iter::once((base.own, base.floor));
         let mut had = own.chain(self.peers.iter().map(|peer| (peer.member, peer.highest)));
         had.find(|(_, highest)| *highest < committed).map(|(member, _)| member)
     }
 
-    /// S26: a copy that has more than this one, if this one has just come back. Every copy in sync has all that was acknowledged,
-    /// so any may lead; one whose files are older has less, also when nobody knows yet that what it lacks is committed.
+    /// Returns a secondary with a higher sequence than this newly restarted primary (S26). Any in-sync replica may be
+    /// primary, and one with stale files has fewer writes, even if no replica knows yet that the missing ones
+    /// committed.
     pub(super) fn has_more<D: Clone>(&self, base: &Base<D>) -> Option<Member> {
         if !self.is_collected() || base.in_line || base.planted.is(Bug::TrustOldFiles) {
             return None;
@@ -132,19 +132,19 @@ impl Reconcile {
         (most.highest > base.highest()).then_some(most.member)
     }
 
-    /// A copy that cannot be made equal in one step for each place. L9 keeps copies closer than that, unless all of a writeback pool
-    /// lost their memory: then it leaves and is filled, which takes as many steps as there are (S10).
+    /// Returns a secondary with a chunk stack that one atomic step cannot fix. L9 prevents this unless all replicas of
+    /// a writeback pool lost their memory. The secondary is then removed and resynced in several steps (S10).
     pub(super) fn apart(&self) -> Option<Member> {
         self.peers.iter().find(|peer| peer.is_apart).map(|peer| peer.member)
     }
 
-    /// All copies are equal and opened; the round of each.
+    /// Returns each secondary with its round once reconciliation is complete.
     pub(super) fn opened(&self) -> Option<Vec<(Member, Round)>> {
         let all = self.own == Own::Listed && self.peers.iter().all(|peer| peer.stage == Stage::Opened);
         all.then(|| self.peers.iter().map(|peer| (peer.member, peer.round)).collect())
     }
 
-    /// For a person: chunks still to compare.
+    /// Returns the number of chunks left to compare.
     pub(super) fn remaining(&self) -> usize {
         self.peers.iter().map(|peer| peer.to_fix.len() + peer.fixing.len()).sum()
     }
@@ -186,12 +186,12 @@ impl Reconcile {
         }
     }
 
-    /// Lists this copy's own chunks once everybody's watermark is known, and once all this copy ordered is durable: an
-    /// operation whose write could yet fail here must not enter another copy's table (S7).
+    /// Lists the primary's chunks once all watermarks are known and all its writes are durable: an operation whose
+    /// write could still fail here must not enter another replica's table (S7).
     pub(super) fn list_own<D: Clone>(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let durable = base.durable >= base.issued;
         if self.is_collected() && durable && self.lost_writes(base).is_none() && self.has_more(base).is_none() {
-            // No later write may bear a sequence that some copy has already seen, or counts as committed.
+            // No later write may reuse a sequence that any replica has seen or considers committed.
             base.last = self.peers.iter().map(|peer| peer.highest.max(peer.watermark)).fold(base.last, Sequence::max);
             let above = self.peers.iter().map(|peer| peer.watermark).fold(base.committed, Sequence::min);
             let round = base.next_round();
@@ -200,8 +200,8 @@ impl Reconcile {
         }
     }
 
-    /// False: an own chunk is unsynced, so this copy must not be primary. It cannot happen to an in-sync copy, unless an
-    /// operator made it one.
+    /// Compares the primary's list with each secondary's. Returns `false` if a local chunk is unsynced, so that this
+    /// replica must not be primary. Only a forced promotion leads to that, and it accepts the chunk as it is.
     pub(super) fn on_listed<D: Clone>(
         &mut self,
         base: &mut Base<D>,
@@ -217,7 +217,7 @@ impl Reconcile {
             if !base.config.as_ref().is_some_and(|config| config.forced) {
                 return false;
             }
-            // S12: a chunk that was being copied is now what there is of it, under a version that nothing else has.
+            // S12: accept each partly copied chunk as it is, under a fresh version.
             for entry in unsynced() {
                 base.last = base.last.next();
                 let version = Some(Version { epoch: base.epoch(), sequence: base.last });
@@ -285,11 +285,11 @@ impl Peer {
         }
     }
 
-    /// What this copy lists and what the primary has above this copy's watermark, where the versions are not equal.
+    /// Queues the chunks whose versions differ, among those the peer listed and the primary's above its watermark.
     fn compare(&mut self, own: &HashMap<ChunkId, Option<Version>>) {
         let theirs = std::mem::take(&mut self.theirs);
         for (chunk, version) in &theirs {
-            // Not in the own list: absent here, or at or below every watermark, so certainly another version.
+            // If the primary did not list it, it is absent or at or below every watermark, so the versions differ.
             if version.is_none() || own.get(chunk).copied().flatten() != *version {
                 self.to_fix.push(*chunk);
             }
@@ -300,7 +300,7 @@ impl Peer {
                 self.to_fix.push(*chunk);
             }
         }
-        // The order of a hash map must not decide anything: a seed gives one run.
+        // Hash map order must not affect behaviour, or simulations would not be deterministic.
         self.to_fix.sort_unstable();
     }
 

@@ -1,11 +1,11 @@
-//! Repair at the primary (S13): blocks that cannot be read here come from another in-sync copy.
+//! Block repair at the primary (S13): unreadable blocks are fetched from a secondary.
 //!
-//! A repair needs the chunk to stand still: it is held, so nothing new is ordered on it, and begins when nothing of it
-//! is in flight. Then every in-sync copy has the version that is here, and a block under any other version is not
-//! taken. Block by block: two copies may each have lost something else of the same chunk. What wanted the blocks is
-//! tried again afterwards, whether or not they were found. If it fails again, it has failed for good when every in-sync copy
-//! said that it lacks a block. Else clients come back: a copy that is silent or cut off may have it, until it answers or has
-//! left, and where everything was put back it is another block that went bad since.
+//! A repair locks the chunk and starts once it has no writes in flight. Every in-sync replica then has the primary's
+//! version, and blocks of any other version are rejected. Blocks are fetched one by one, because two replicas may have
+//! lost different blocks of a chunk. The request that needed them is then retried, whatever the result. A second
+//! failure is permanent only if every in-sync replica reported that it lacks a block. Otherwise the client retries: an
+//! unreachable replica may have the block until it replies or is removed, or another block has gone bad since the
+//! repair.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -31,45 +31,45 @@ pub(super) struct Repairs {
     chunks: BTreeMap<ChunkId, Repair>,
 }
 
-/// What wants blocks that cannot be read.
+/// The requester of a repair.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wanted {
-    /// A client's read; it stays in `Reads`, whose bound is that of these.
+    /// A client read. It stays in `Reads`, whose limit also bounds these.
     Read(RequestId),
-    /// A write that waits in the hold for the blocks its edges are in.
+    /// An unaligned write that needs its edge blocks and waits in the chunk lock.
     Merge,
     /// The scrub of the chunk.
     Scrub,
-    /// A joiner, in this attempt to fill it.
+    /// The resync of a joiner, in this round.
     Joiner(Round),
 }
 
-/// Where the bytes of blocks may be that cannot be read here.
+/// Whether another replica can supply blocks that the primary cannot read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Elsewhere {
-    /// A copy can be asked.
+    /// A secondary can be asked.
     Ask,
-    /// Copies that may have them cannot be asked now.
+    /// Secondaries may have the blocks, but cannot be asked at the moment.
     Later,
-    /// There is no other in-sync copy.
+    /// There is no other in-sync replica.
     Nowhere,
 }
 
-/// What was done so that blocks can be read.
+/// The result of a repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Repaired {
-    /// Nothing yet.
+    /// No repair was attempted.
     No,
-    /// Every block that could not be read was put back.
+    /// Every unreadable block was repaired.
     Whole,
-    /// Not so, but a copy was not heard.
+    /// A block is still missing, but a replica that did not reply may have it.
     InPart,
-    /// No in-sync copy has one of them.
+    /// No in-sync replica has one of the blocks.
     Lost,
 }
 
 impl Repaired {
-    /// What to do when it cannot be read all the same.
+    /// Returns the error for a read that fails after this repair result.
     pub(super) const fn refusal(self) -> Refusal {
         match self {
             Self::Lost => Refusal::Unreadable,
@@ -80,7 +80,7 @@ impl Repaired {
 
 #[derive(Debug)]
 struct Repair {
-    /// Whole blocks.
+    /// The block-aligned range to repair.
     extent: Extent,
     reads: Vec<RequestId>,
     joiner: Option<Round>,
@@ -89,9 +89,9 @@ struct Repair {
 
 #[derive(Debug)]
 enum Stage {
-    /// For the chunk to stand still.
+    /// Waiting for the chunk lock and for in-flight writes to commit.
     Waiting,
-    /// The own store looks which blocks cannot be read.
+    /// The local store is finding the unreadable blocks.
     Finding(Round, Option<Arc<Tree>>),
     Asking(Asking),
 }
@@ -99,18 +99,18 @@ enum Stage {
 #[derive(Debug)]
 struct Asking {
     version: Version,
-    /// Still to be repaired; the first is being asked for.
+    /// Blocks left to repair; the first is being fetched.
     blocks: VecDeque<LayerBlock>,
-    /// By which their layers live, here and at the other copies.
+    /// The layer tree that all replicas use for these blocks.
     tree: Option<Arc<Tree>>,
     asked: Option<(Member, Time)>,
-    /// For the first block.
+    /// Secondaries not yet asked for the first block.
     untried: Vec<Member>,
-    /// The copies that may be asked; one that is silent once is not asked again.
+    /// Secondaries that may be asked. One that times out is removed.
     copies: Vec<Member>,
-    /// A copy could not be asked, or did not answer.
+    /// A secondary was unreachable or did not reply.
     unheard: bool,
-    /// What the blocks come to that were tried.
+    /// The result for the blocks tried so far.
     repaired: Repaired,
 }
 
@@ -126,7 +126,7 @@ impl Repairs {
         }
     }
 
-    /// The chunks that wait for this copy's answer, or for one that is overdue.
+    /// Returns the chunks whose outstanding fetch matches `owes`, which gets the secondary and the request time.
     fn owed_by(&self, owes: impl Fn(Member, Time) -> bool) -> Vec<ChunkId> {
         let owed = |repair: &Repair| match &repair.stage {
             Stage::Asking(asking) => asking.asked.is_some_and(|(member, since)| owes(member, since)),
@@ -137,7 +137,7 @@ impl Repairs {
 }
 
 impl<D: Clone> Primary<D> {
-    /// Where what cannot be read here may be.
+    /// Returns whether a secondary can supply unreadable blocks.
     pub(super) fn elsewhere(&self, base: &Base<D>) -> Elsewhere {
         let is_there = self.backups.iter().any(|backup| base.is_connected(backup.member));
         match () {
@@ -147,7 +147,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// These bytes cannot be read. A repair that is under way already does not grow: who wants more asks again after it.
+    /// Requests the repair of an unreadable extent. A running repair is not extended; the requester retries after it.
     pub(super) fn repair(
         &mut self,
         base: &mut Base<D>,
@@ -170,7 +170,7 @@ impl<D: Clone> Primary<D> {
         self.start_repair(base, cx, chunk);
     }
 
-    /// A hold of the chunk has ended: a repair that waits for it, or ran under it, goes on holding the chunk.
+    /// Relocks a newly unlocked chunk for a repair that is waiting or was running under the previous lock.
     pub(super) fn hold_for_repair(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
         if self.repairs.chunks.contains_key(&chunk) && !base.planted.is(Bug::RepairFromOtherVersion) {
             self.holds.hold(chunk, Reason::Repairing(None));
@@ -178,7 +178,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Something was committed.
+    /// Starts the repairs that were waiting for writes to commit.
     pub(super) fn start_repairs(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let waits = |repair: &Repair| matches!(repair.stage, Stage::Waiting);
         let waiting = self.repairs.chunks.iter().filter(|(_, repair)| waits(repair)).map(|(chunk, _)| *chunk);
@@ -206,7 +206,7 @@ impl<D: Clone> Primary<D> {
         cx.emit(Effect::FindUnreadable { round, chunk, tree, extent: repair.extent });
     }
 
-    /// The own store has looked.
+    /// Starts fetching the unreadable blocks that the local store found.
     pub(super) fn on_found(
         &mut self,
         base: &mut Base<D>,
@@ -220,7 +220,7 @@ impl<D: Clone> Primary<D> {
             Stage::Finding(asked, tree) if *asked == round => tree.take(),
             Stage::Waiting | Stage::Finding(..) | Stage::Asking(_) => return,
         };
-        // Without a version there is nothing that another copy could have the same of.
+        // Without a version, no other replica can have matching content.
         let Some(version) = version else { return self.end_repair(base, cx, chunk, Repaired::Lost) };
         let copies: Vec<Member> = self.backups.iter().map(|backup| backup.member).collect();
         let untried = copies.clone();
@@ -237,7 +237,7 @@ impl<D: Clone> Primary<D> {
         self.ask_for_block(base, cx, chunk);
     }
 
-    /// Asks the next copy for the first block that is left, or ends the repair.
+    /// Asks the next secondary for the first remaining block, or ends the repair.
     fn ask_for_block(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
         while let Some(asking) = self.repairs.asking(chunk) {
             asking.asked = None;
@@ -249,7 +249,7 @@ impl<D: Clone> Primary<D> {
             let Some(member) = asking.untried.pop() else {
                 asking.blocks.pop_front();
                 asking.untried = asking.copies.clone();
-                // A copy that has merged since may have it in another layer.
+                // If the tree has changed, a replica that merged since may have the block in another layer.
                 if asking.unheard || base.tree_of(chunk) != asking.tree {
                     asking.repaired = Repaired::InPart;
                 } else {
@@ -267,7 +267,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// A copy answered. Its round is the present one.
+    /// Handles a secondary's reply to `FetchBlocks`. The caller has checked the round.
     pub(super) fn on_blocks(
         &mut self,
         base: &mut Base<D>,
@@ -284,8 +284,8 @@ impl<D: Clone> Primary<D> {
             return;
         }
         let equal = version == Some(asking.version) || base.planted.is(Bug::RepairFromOtherVersion);
-        // The chunk stands still, and this copy had its last write before it was asked: an older version is in the answer to an
-        // earlier question, of a repair that a write has ended, and says nothing of what the copy has now.
+        // The chunk is locked, and the secondary had its last write before this request. An older version is thus a
+        // late reply to an earlier repair, which a write ended, and says nothing about the current content.
         if !equal && version.is_some_and(|version| version < asking.version) {
             return;
         }
@@ -299,14 +299,14 @@ impl<D: Clone> Primary<D> {
         self.ask_for_block(base, cx, chunk);
     }
 
-    /// Whoever does not answer is not asked again in this repair.
+    /// Moves on from secondaries that timed out; they are not asked again in this repair.
     pub(super) fn repairs_on_tick(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let now = cx.now;
         let late = self.repairs.owed_by(|_, since| now.since(since) > BACKUP_SILENT);
         self.ask_others(base, cx, late);
     }
 
-    /// The connection to a copy broke, and with it the questions.
+    /// Moves on from a secondary whose connection broke.
     pub(super) fn repairs_without(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, member: Member) {
         let owed = self.repairs.owed_by(|asked, _| asked == member);
         self.ask_others(base, cx, owed);
@@ -324,7 +324,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// What wanted the blocks is tried again.
+    /// Ends a repair and retries the requests that needed its blocks.
     fn end_repair(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, repaired: Repaired) {
         let Some(repair) = self.repairs.chunks.remove(&chunk) else { return };
         let what = repair.extent;

@@ -1,8 +1,8 @@
-//! What other copies have set aside for chunks that no write has created yet (S4), as their primary knows it.
+//! The primary's record of the space that secondaries have reserved for chunks not yet created (S4).
 //!
-//! A write that is refused or discarded after the copies were asked would leave their space set aside for as long as the
-//! epoch lasts. So each chunk that was asked for stays here until a write with data is ordered on it, which uses the space
-//! up, or until nothing waits for it any more: then the copies are told.
+//! A write that is rejected or cancelled after `Reserve` was sent would leak the reservation until the epoch ends. Each
+//! chunk is therefore tracked until a data write consumes the reservation, or until no write needs it and `Unreserve`
+//! is sent.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,11 @@ use super::message::Body;
 use super::planted::Bug;
 use super::primary::Primary;
 
-/// See the module.
+/// The chunks with outstanding reservations.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
-    /// The copies that owe an answer, once for each question. One that is told in between that the space is not needed
-    /// would take it back after the answer that is still under way.
+    /// The secondaries whose reply is outstanding, once per request. `Unreserve` must wait for these replies, or it
+    /// would release a reservation that an in-flight reply reports as granted.
     asked: BTreeMap<ChunkId, Vec<Member>>,
 }
 
@@ -34,21 +34,21 @@ impl Reservations {
         }
     }
 
-    /// The connection broke, and with it the questions.
+    /// Stops waiting for replies from a disconnected secondary.
     pub(super) fn disconnected(&mut self, member: Member) {
         self.asked.values_mut().for_each(|owing| owing.retain(|owes| *owes != member));
     }
 
-    /// A write with data was ordered: every copy uses what it has set aside.
+    /// Stops tracking `chunk`, whose reservation was consumed or released.
     pub(super) fn used(&mut self, chunk: ChunkId) {
         self.asked.remove(&chunk);
     }
 }
 
 impl<D: Clone> Primary<D> {
-    /// Every unordered write waits in a hold of its chunk: without one nobody needs the space.
+    /// Releases the reservations of unlocked chunks. Every unordered write waits in a chunk lock, so none needs them.
     pub(super) fn release_unused(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) {
-        // What is said into a broken connection is lost, and then nobody would say it again.
+        // An `Unreserve` for a disconnected secondary would be lost and never resent.
         let all_hear = self.backups.iter().all(|backup| base.is_connected(backup.member));
         if !all_hear || base.planted.is(Bug::KeepReservations) {
             return;

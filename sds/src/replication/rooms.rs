@@ -1,12 +1,12 @@
-//! Room for blocks of layers above 0 (L14).
+//! Space reservations for blocks in layers above 0 (L14).
 //!
-//! Such a block has no unit that waits for it, so a write whose layer lacks some of its blocks asks every copy for as many, the
-//! own store like any other. Each asks for itself, and what it was promised stays with it until it is ordered, however long it
-//! waits behind others. Nobody waits for a write that asks.
+//! Such blocks have no preallocated unit. A write whose layer may lack some of its blocks therefore reserves slots for
+//! all of them on every replica, including the primary. Each write has its own reservation and keeps it until it is
+//! ordered, however long it queues. A write that waits for a reservation blocks no other write.
 //!
-//! A promise names its question. Each copy takes it back when it applies the write that has it, and when the primary says which
-//! questions still matter: with the next tick after one was given up, and after a connection broke, since what was said into it may
-//! be lost.
+//! Each reservation has an id. A replica releases it when it applies the write, or when the primary's `KeepBlocks`
+//! omits it. The primary sends `KeepBlocks` on the tick after a write is abandoned, and after a reconnect, because
+//! messages may have been lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,11 +22,11 @@ use super::planted::Bug;
 use super::primary::Primary;
 use super::types::{Refusal, RequestId};
 
-/// A question for room. Rises within one life of a primary's device.
+/// The id of a block reservation. Increases within one incarnation of the primary's device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ask(pub u64);
 
-/// What this copy has promised, in whatever role.
+/// The block reservations on this replica, in any role.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Promises {
     of: BTreeMap<Ask, Promise>,
@@ -40,15 +40,15 @@ struct Promise {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// The store has been asked.
+    /// The store's reply is pending.
     Asked,
     Given,
-    /// The store has been asked, and nobody needs it any more.
+    /// The store's reply is pending, but the reservation is not needed any more.
     Unwanted,
 }
 
 impl Promises {
-    /// The store is to be asked; false: it was already, and a promise that was given stands.
+    /// Registers a request. Returns `true` if it is new and must go to the store; a duplicate changes nothing.
     fn asked(&mut self, ask: Ask, blocks: u32) -> bool {
         let is_new = !self.of.contains_key(&ask);
         self.of.entry(ask).or_insert(Promise { blocks, stage: Stage::Asked });
@@ -59,7 +59,7 @@ impl Promises {
         self.of.get(&ask).is_some_and(|promise| promise.stage == Stage::Given)
     }
 
-    /// The store has answered: whether that is for anybody, and how many blocks it gets back.
+    /// Records the store's reply. Returns whether a requester still waits for it, and the blocks to release, if any.
     fn answered(&mut self, ask: Ask, granted: bool) -> (bool, Option<u32>) {
         let Some(promise) = self.of.get_mut(&ask) else { return (false, None) };
         let Promise { blocks, stage } = *promise;
@@ -70,12 +70,12 @@ impl Promises {
         (stage == Stage::Asked, (stage == Stage::Unwanted && granted).then_some(blocks))
     }
 
-    /// The write that it is for is applied.
+    /// Removes the reservation of a write that is being applied, and returns its block count.
     pub(super) fn take(&mut self, ask: Ask) -> Option<u32> {
         self.of.remove(&ask).map(|promise| promise.blocks)
     }
 
-    /// How many blocks are free, because only these questions still matter.
+    /// Cancels all reservations except `wanted`. Returns the number of blocks to release.
     fn keep(&mut self, wanted: &[Ask]) -> u32 {
         let mut free = 0;
         self.of.retain(|ask, promise| {
@@ -92,7 +92,7 @@ impl Promises {
 }
 
 impl<D: Clone> Base<D> {
-    /// Asks the own store, and says whether it has promised as much already: then no answer comes.
+    /// Requests a reservation from the local store. Returns `true` if it is already granted; no event follows then.
     pub(super) fn ask_for_blocks(&mut self, cx: &mut Cx<'_, D>, ask: Ask, blocks: u32, spare: bool) -> bool {
         if self.promises.asked(ask, blocks) {
             cx.emit(Effect::ReserveBlocks { ask, blocks, spare });
@@ -100,7 +100,7 @@ impl<D: Clone> Base<D> {
         self.promises.is_given(ask)
     }
 
-    /// Whether the answer of the own store is for anybody.
+    /// Handles the local store's reply. Returns whether a requester still waits for it.
     pub(super) fn blocks_reserved(&mut self, cx: &mut Cx<'_, D>, ask: Ask, granted: bool) -> bool {
         let (wanted, free) = self.promises.answered(ask, granted);
         if free.is_some() {
@@ -109,7 +109,7 @@ impl<D: Clone> Base<D> {
         wanted
     }
 
-    /// The primary says which questions still matter.
+    /// Releases all reservations except `wanted`.
     pub(super) fn keep_blocks(&mut self, cx: &mut Cx<'_, D>, wanted: &[Ask]) {
         let blocks = self.promises.keep(wanted);
         if blocks > 0 {
@@ -117,7 +117,7 @@ impl<D: Clone> Base<D> {
         }
     }
 
-    /// The role ends, and with it everything that was asked for in it.
+    /// Releases all block reservations at the end of a role or resync attempt.
     pub(super) fn end_promises(&mut self, cx: &mut Cx<'_, D>) {
         if !self.promises.of.is_empty() {
             self.promises.of.clear();
@@ -126,20 +126,20 @@ impl<D: Clone> Base<D> {
     }
 }
 
-/// Writes of a primary that wait for room.
+/// A primary's writes that wait for block reservations.
 #[derive(Debug)]
 pub(super) struct Rooms<D> {
     waiting: BTreeMap<Ask, Waiting<D>>,
-    /// Asked for, and not ordered yet as far as the copies know.
+    /// Reservations that were requested and neither consumed by an ordered write nor released.
     open: BTreeSet<Ask>,
-    /// Something was asked for in this epoch.
+    /// Whether any reservation was requested in this epoch.
     asked: bool,
 }
 
 #[derive(Debug)]
 struct Waiting<D> {
     write: ClientWrite<D>,
-    /// Who has not answered.
+    /// The replicas that have not replied.
     missing: Vec<Member>,
 }
 
@@ -150,13 +150,13 @@ impl<D> Default for Rooms<D> {
 }
 
 impl<D> Rooms<D> {
-    /// Takes out a write that waits here (S9, S20).
+    /// Removes a waiting write, and returns whether it was found (S9, S20).
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
         let found = self.waiting.iter().find(|(_, waiting)| waiting.write.request == request).map(|(ask, _)| *ask);
         found.is_some_and(|ask| self.waiting.remove(&ask).is_some())
     }
 
-    /// A write has it with it into the order.
+    /// Stops tracking a reservation whose write has been ordered.
     pub(super) fn used(&mut self, ask: Ask) {
         self.open.remove(&ask);
     }
@@ -167,7 +167,7 @@ impl<D> Rooms<D> {
 }
 
 impl<D: Clone> Primary<D> {
-    /// The write's layer may lack some of its blocks. It goes on when every copy has promised as many.
+    /// Reserves block slots for a write on every replica. The write continues once all have granted them.
     pub(super) fn ask_for_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
         if self.rooms.waiting.len() >= MAX_HELD {
             return cx.refuse(write.request, Refusal::Busy);
@@ -185,7 +185,7 @@ impl<D: Clone> Primary<D> {
         self.rooms.waiting.insert(ask, Waiting { write, missing });
     }
 
-    /// A copy has answered, this one or another.
+    /// Handles a reservation reply from a secondary or from the local store.
     pub(super) fn on_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, from: Member, ask: Ask, granted: bool) {
         let Some(waiting) = self.rooms.waiting.get_mut(&ask) else { return };
         waiting.missing.retain(|member| !base.same(*member, from));
@@ -201,13 +201,13 @@ impl<D: Clone> Primary<D> {
         self.on_write(base, cx, write);
     }
 
-    /// The questions that still matter.
+    /// Returns the reservations of waiting and in-flight writes.
     fn wanted_room(&self) -> Vec<Ask> {
         let in_flight = self.flight.after(Sequence(0)).filter_map(|entry| entry.write.room);
         self.rooms.waiting.keys().copied().chain(self.holds.rooms()).chain(in_flight).collect()
     }
 
-    /// With each tick: room that was promised for writes that were not ordered after all.
+    /// Releases the reservations of writes that were abandoned before being ordered. Called on each tick.
     pub(super) fn give_back_room(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let all_hear = self.backups.iter().all(|backup| base.is_connected(backup.member));
         if self.rooms.open.is_empty() || !all_hear || base.planted.is(Bug::KeepReservations) {
@@ -224,7 +224,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// The connection to a copy is back: what was asked of it may not have arrived, nor what it need not keep.
+    /// Resends `KeepBlocks` and the pending requests after a reconnect, because they may have been lost.
     pub(super) fn ask_again_for_room(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>, member: Member) {
         let Some(backup) = self.backups.iter().find(|backup| backup.member == member) else { return };
         let round = backup.round;

@@ -1,13 +1,16 @@
-//! Scrub at the primary (S13): a chunk is read on every in-sync copy, each block against its stored checksum, and the
-//! copies are compared by version and checksums.
+//! Scrub at the primary (S13): every in-sync replica reads a chunk and verifies its block checksums, and the primary
+//! compares versions and checksums.
 //!
-//! Nothing is held for the comparison: under one version there is one content (S4), so what copies report is comparable
-//! when their versions are equal. If a write was ordered meanwhile they need not be, and the driver comes back later.
-//! What is wrong is put right in this order: blocks that cannot be read here come from another copy (`repairs`); a copy
-//! that differs although all it read is sound, which must not be, is made equal to this one while the chunk is held (S1's
-//! rule, and a critical event); blocks that another copy cannot read are sent to it, which takes them only if they are
-//! the bytes it lost. Copies are called different only when the driver has asked twice: a volume that is being deleted
-//! leaves one copy before the other.
+//! The comparison takes no lock: a version determines the content (S4), so reports with equal versions are comparable.
+//! If a write was ordered meanwhile, the driver retries later. Errors are repaired in this order:
+//!
+//! 1. Blocks that the primary cannot read are fetched from a secondary (`repairs`).
+//! 2. A secondary that differs despite valid checksums, which should never happen, is overwritten from the primary
+//!    under the chunk lock (as in S1). This is a critical event.
+//! 3. Blocks that a secondary cannot read are sent to it. It accepts them only if they match its stored checksums.
+//!
+//! Replicas count as different only after a second scrub, because a deleted volume's chunks disappear from one replica
+//! before the other.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,25 +29,25 @@ use super::types::{
     ChunkImage, Extent, LayerBlock, Living, Round, ScrubFindings, ScrubOutcome, Sums, Time, VerifiedChunk,
 };
 
-/// The chunk that is being scrubbed: one at a time in each group.
+/// The scrub of one chunk. Each PG scrubs one chunk at a time.
 #[derive(Debug)]
 pub(super) struct Scrub {
     chunk: ChunkId,
-    /// By which all copies say what they have.
+    /// The layer tree that all replicas use for their reports.
     tree: Option<Arc<Tree>>,
-    /// The driver has seen the copies differ before.
+    /// An earlier scrub already found a mismatch.
     confirmed: bool,
-    /// Of what is asked of the own store.
+    /// Identifies this scrub's requests to the local store.
     round: Round,
     since: Time,
-    /// A write was ordered on the chunk since the beginning.
+    /// A write to the chunk was ordered during the scrub.
     touched: bool,
     found: ScrubFindings,
-    /// Blocks that another copy cannot read.
+    /// Blocks that a secondary cannot read.
     bad: Vec<(Member, LayerBlock)>,
-    /// Copies that differ and are not made equal yet.
+    /// Secondaries that differ and have not been fixed yet.
     differing: Vec<Member>,
-    /// What the last of them was sent is not all in which it differs.
+    /// The last delta was partial, so its receiver still differs.
     more: bool,
     version: Option<Version>,
     stage: Stage,
@@ -56,20 +59,20 @@ enum Stage {
         own: Option<VerifiedChunk>,
         others: Vec<(Member, Option<VerifiedChunk>)>,
     },
-    /// Blocks that cannot be read here.
+    /// Repairing the blocks that the primary cannot read.
     Repairing,
-    /// Makes the last of `differing` equal. The chunk is held.
+    /// Overwriting the last secondary in `differing`. The chunk is locked.
     Mending {
         since: Time,
     },
-    /// Reads the blocks that others cannot.
+    /// Reading the blocks that secondaries cannot read.
     Supplying {
         left: BTreeSet<LayerBlock>,
     },
 }
 
 impl<D: Clone> Primary<D> {
-    /// The driver wants this chunk looked at. Answered by `Effect::Scrubbed`.
+    /// Starts scrubbing a chunk. `Effect::Scrubbed` reports the result.
     pub(super) fn on_scrub(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, confirmed: bool) {
         let reachable = self.backups.iter().all(|backup| base.is_connected(backup.member));
         if !self.is_serving() || base.failed || self.scrub.is_some() || self.join.is_some() || !reachable {
@@ -101,14 +104,14 @@ impl<D: Clone> Primary<D> {
         });
     }
 
-    /// A write is ordered.
+    /// Notes that a write to `chunk` was ordered, which invalidates a comparison in progress.
     pub(super) fn touch_scrub(&mut self, chunk: ChunkId) {
         if let Some(scrub) = self.scrub.as_mut().filter(|scrub| scrub.chunk == chunk) {
             scrub.touched = true;
         }
     }
 
-    /// A copy has read the whole chunk; none: this one.
+    /// Records one replica's verification result. `from` is `None` for the primary's own.
     pub(super) fn on_verified(
         &mut self,
         base: &mut Base<D>,
@@ -117,7 +120,7 @@ impl<D: Clone> Primary<D> {
         (round, chunk): (Round, ChunkId),
         verified: VerifiedChunk,
     ) {
-        // Not what an earlier look at the same chunk has asked for: the chunk may have changed on one copy since.
+        // Ignore results of an earlier scrub of this chunk, which may have changed on one replica since.
         let of_it = |scrub: &&mut Scrub| (scrub.chunk, scrub.round) == (chunk, round);
         let Some(scrub) = self.scrub.as_mut().filter(of_it) else { return };
         let Stage::Verifying { own, others } = &mut scrub.stage else { return };
@@ -153,7 +156,7 @@ impl<D: Clone> Primary<D> {
             let given = others.iter().flat_map(|(member, _)| own.bad.iter().map(|block| (*member, *block)));
             scrub.bad = given.collect();
         }
-        // L11: what others have merged since by a newer tree is no difference. They merge by none that is not known here.
+        // L11: the mismatch may come from merges under a newer tree. Replicas merge only by trees the primary knows.
         if !scrub.differing.is_empty() && base.tree_of(scrub.chunk) != scrub.tree {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }
@@ -170,7 +173,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// The repair of the own blocks has ended, as far as they can be repaired.
+    /// Continues the scrub after the repair of the primary's blocks, successful or not.
     pub(super) fn scrub_repaired(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
         let repairing = |scrub: &Scrub| scrub.chunk == chunk && matches!(scrub.stage, Stage::Repairing);
         if self.scrub.as_ref().is_some_and(repairing) {
@@ -178,7 +181,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Makes the next copy equal that differs, or goes on when there is none.
+    /// Starts fixing the next differing secondary, or moves to the next stage if there is none.
     fn mend_next(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let Some(scrub) = &mut self.scrub else { return };
         let chunk = scrub.chunk;
@@ -217,7 +220,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Whether it was for the scrub.
+    /// Sends a delta to the differing secondary. Returns `false` if the delta was not read for this scrub.
     pub(super) fn on_scrub_difference(
         &mut self,
         base: &mut Base<D>,
@@ -230,7 +233,7 @@ impl<D: Clone> Primary<D> {
         }
         let Some((_, member)) = self.mending(chunk) else { return true };
         let Some(image) = image else {
-            // What cannot be read here was said by the repair. The other copy stays as it is.
+            // The repair has already reported the unreadable blocks. Leave the secondary unchanged.
             self.end_scrub(base, cx, ScrubOutcome::Interrupted);
             return true;
         };
@@ -248,7 +251,7 @@ impl<D: Clone> Primary<D> {
     pub(super) fn on_scrub_fixed(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>, from: Member, chunk: ChunkId) {
         let of_it = self.mending(chunk).is_some_and(|(_, member)| base.same(member, from));
         if of_it && let Some(scrub) = &mut self.scrub {
-            // Its version says nothing as long as it differs, and each part leaves it closer.
+            // A matching version does not mean equal content here, so repeat until the last part is applied.
             if !std::mem::take(&mut scrub.more) {
                 scrub.differing.pop();
             }
@@ -256,7 +259,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Reads what others have lost, each block once.
+    /// Reads each block that a secondary cannot read, once.
     fn supply(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         self.end_mending(base, cx);
         let Some(scrub) = &mut self.scrub else { return };
@@ -289,7 +292,7 @@ impl<D: Clone> Primary<D> {
         let asked = |at: &LayerBlock| at.layer == of.layer && Extent::block(at.block) == extent;
         let Some(block) = left.iter().copied().find(asked) else { return };
         left.remove(&block);
-        // A write since then may have replaced the block there; if not, the next scrub finds it again.
+        // A newer write may have replaced the bad block; if not, the next scrub finds it again.
         if let Some(data) = data.filter(|_| version == scrub.version) {
             for (member, _) in scrub.bad.iter().filter(|(_, bad)| *bad == block) {
                 if let Some(backup) = self.backups.iter().find(|backup| backup.member == *member) {
@@ -304,11 +307,11 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// A connection broke, or the wait was too long.
+    /// Interrupts a scrub that has timed out.
     pub(super) fn scrub_on_tick(&mut self, base: &mut Base<D>, cx: &mut Cx<'_, D>) {
         let Some(scrub) = &self.scrub else { return };
         let late = match scrub.stage {
-            // Writes wait for it.
+            // Client writes are blocked in this stage, so use the short timeout.
             Stage::Mending { since } => cx.now.since(since) > BACKUP_SILENT,
             Stage::Verifying { .. } | Stage::Repairing | Stage::Supplying { .. } => {
                 cx.now.since(scrub.since) > SCRUB_PATIENCE
@@ -319,7 +322,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// The role ends, and with it every hold.
+    /// Interrupts the scrub when the primary role ends. The caller drops all chunk locks.
     pub(super) fn give_up_scrub(&mut self, cx: &mut Cx<'_, D>) {
         if let Some(scrub) = self.scrub.take() {
             cx.emit(Effect::Scrubbed { chunk: scrub.chunk, outcome: ScrubOutcome::Interrupted });

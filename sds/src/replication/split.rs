@@ -1,10 +1,10 @@
-//! One placement group becomes two (S25): what a copy of it does then.
+//! PG split (S25): how one replica becomes two.
 //!
-//! The map says so together with a newer epoch of both. First the copy leaves its role, as it would for any newer epoch
-//! ([`Pg::pause`]); then the driver has the store sort its chunks; then the other half gets a core of its own
-//! ([`Pg::split_off`]) that has been through all this one has: it knows the same configuration, so that it waits for the same
-//! leases (S6), the same watermark, the same highest sequence, so that none is given twice (S4), and the operations on its own
-//! chunks. Then both hear of their new epoch, which begins with reconciliation (S1), as each does.
+//! The map announces the split together with a newer epoch for both PGs. The replica first leaves its role, as for any
+//! new epoch ([`Pg::pause`]). The driver then has the store partition its chunks. [`Pg::split_off`] creates the new
+//! PG's state machine, which inherits the configuration (so it waits for the same leases, S6), the watermark, the
+//! highest sequence (so none is reused, S4) and the operation records of its chunks. Both PGs then enter their new
+//! epoch, which begins with reconciliation as usual (S1).
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use super::types::{CoreConfig, EffectTicket, Time};
 use super::waits::Waits;
 
 impl<D: Clone> Pg<D> {
-    /// Ends the role: nothing is ordered, answered or asked of the store before the next configuration.
+    /// Leaves the current role. The replica orders, answers and stores nothing until the next configuration.
     pub fn pause(&mut self, now: Time, leases: &Leases, out: &mut Vec<Effect<D>>) {
         if self.base.planted.is(Bug::SortBesideRole) {
             return;
@@ -35,8 +35,8 @@ impl<D: Clone> Pg<D> {
         self.base.clear_gates();
     }
 
-    /// The core of the group that some chunks go to; the others stay in this one. Every change that this one asked of the store
-    /// is durable.
+    /// Returns the state machine of PG `into`, which takes the chunks for which `goes` is true. All of this PG's store
+    /// effects must be durable.
     pub fn split_off(&mut self, into: PgId, goes: impl Fn(ChunkId) -> bool) -> Self {
         let base = &mut self.base;
         let planted = |bug| base.planted.is(bug);
@@ -82,7 +82,7 @@ impl<D: Clone> Pg<D> {
         Self { base: half, role: Role::Outside, early: None }
     }
 
-    /// Takes over what a core heard that was made before this one was split off: others may have been sooner.
+    /// Takes over the early message buffered by a placeholder for this PG, because peers may have split sooner.
     pub fn hears(&mut self, earlier: Self) {
         self.early = earlier.early;
     }

@@ -1,4 +1,4 @@
-//! The primary's view of one copy it sends writes to, in-sync or joining.
+//! The primary's write stream to one secondary or joiner.
 
 use std::collections::VecDeque;
 
@@ -8,25 +8,25 @@ use super::base::{Base, Cx};
 use super::message::Body;
 use super::types::{OrderedWrite, Round, Time};
 
-/// See the module.
+/// Tracks what one replica has been sent and has acknowledged.
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) member: Member,
-    /// The attempt in which the copy was opened or started to join; its messages carry it.
+    /// The round in which the replica was reconciled or began its resync; its messages carry it.
     pub(super) round: Round,
-    /// The sequence sent last. A copy tells by it whether it missed one (S4).
+    /// The last sequence sent. The replica uses it to detect gaps (S4).
     sent: Sequence,
-    /// Sent and not acknowledged. A joiner's have gaps: what is not synced yet is not forwarded.
+    /// Sent but unacknowledged writes. A joiner's have gaps, because writes to unsynced chunks are not forwarded.
     outstanding: VecDeque<Sequence>,
-    /// Sent and not known to be durable there; in a writeback pool only (S14).
+    /// Writeback pools only: sent writes that the replica has not reported durable (S14).
     volatile: VecDeque<Sequence>,
-    /// Since when none of these has become durable.
+    /// Since when `volatile` has been waiting without progress.
     volatile_since: Option<Time>,
-    /// Since when the copy owes an answer.
+    /// Since when a reply has been outstanding.
     owes_since: Option<Time>,
-    /// Since when its connection is down.
+    /// Since when the connection has been down.
     down_since: Option<Time>,
-    /// The watermark it was told last.
+    /// The last watermark sent.
     told: Sequence,
 }
 
@@ -67,7 +67,7 @@ impl Stream {
         self.owes_since = None;
     }
 
-    /// The last one this copy surely holds of what it was sent.
+    /// Returns the sequence up to which the replica has acknowledged everything sent to it.
     pub(super) fn acknowledged(&self) -> Sequence {
         self.outstanding.front().map_or(self.sent, |first| Sequence(first.0 - 1))
     }
@@ -79,7 +79,7 @@ impl Stream {
         self.answered(now);
     }
 
-    /// S14: what is durable there is held there.
+    /// Records a `Durable` reply, which also acknowledges the writes (S14).
     pub(super) fn made_durable(&mut self, now: Time, through: Sequence) {
         while self.volatile.front().is_some_and(|first| *first <= through) {
             self.volatile.pop_front();
@@ -88,28 +88,28 @@ impl Stream {
         self.acknowledge(now, through);
     }
 
-    /// Something else was asked of this copy.
+    /// Starts the reply timer for a request other than a write.
     pub(super) fn owe(&mut self, now: Time) {
         self.owes_since.get_or_insert(now);
     }
 
-    /// It was answered.
+    /// Records a reply: restarts the reply timer, or stops it if no write is outstanding.
     pub(super) fn answered(&mut self, now: Time) {
         self.owes_since = (!self.outstanding.is_empty()).then_some(now);
     }
 
-    /// Whether this copy has all it needs for the write of this sequence to be answered: durably, or in a writeback pool
-    /// in memory.
+    /// Returns whether the replica has acknowledged everything sent up to `sequence`: as durable, or in a writeback
+    /// pool as in memory.
     pub(super) fn covers(&self, sequence: Sequence) -> bool {
         self.outstanding.front().is_none_or(|first| *first > sequence)
     }
 
-    /// The same, durably in both kinds of pools.
+    /// Like `covers`, but requires durability in writeback pools too.
     pub(super) fn covers_durably(&self, sequence: Sequence) -> bool {
         self.covers(sequence) && self.volatile.front().is_none_or(|first| *first > sequence)
     }
 
-    /// A disk that takes what it is sent and makes nothing of it durable owes as well.
+    /// Returns since when a reply has been outstanding. A replica that makes nothing durable also counts as late.
     pub(super) fn owes_since(&self) -> Option<Time> {
         self.owes_since.into_iter().chain(self.volatile_since).min()
     }
@@ -122,8 +122,8 @@ impl Stream {
         self.down_since = since;
     }
 
-    /// Tells an idle copy how far is committed, so that little is left to compare at the next epoch, and so that it knows
-    /// if another one has lost some of it (S26). Whether there was news.
+    /// Sends the watermark to an idle replica if it has advanced, and returns whether it had. This shortens the next
+    /// reconciliation and lets the replica detect that another one has lost committed writes (S26).
     pub(super) fn tell_watermark<D: Clone>(&mut self, base: &Base<D>, cx: &mut Cx<'_, D>) -> bool {
         let is_news = self.told < base.committed;
         if is_news {

@@ -1,4 +1,4 @@
-//! The nouns that events, effects and messages share. All plain data; nothing here decides.
+//! Plain data types shared by events, effects and messages.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,25 +17,25 @@ pub use super::rooms::Ask;
 pub struct Time(pub u64);
 
 impl Time {
-    /// The moment `by` later.
+    /// Returns this time plus `by`.
     #[must_use]
     pub const fn plus(self, by: Duration) -> Self {
         Self(self.0.saturating_add(by.as_nanos() as u64))
     }
 
-    /// How long ago `earlier` was; zero when it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// The place of a store effect in one placement group's order on this device. The store makes them durable in this
-/// order and says so cumulatively.
+/// Sequence number of a store effect within one PG on this device. The store makes effects durable in ticket order and
+/// reports progress cumulatively.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct EffectTicket(pub u64);
 
-/// One attempt of a primary to bring one peer in line (reconciliation or join). Rises within one life of a primary's
-/// device, so what a broken connection delivers late is told from what belongs to the present attempt.
+/// Identifies one attempt by a primary to reconcile or resync one peer. Rounds increase within an incarnation of the
+/// primary's device, so late messages from a broken connection can be told from those of the current attempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Round(pub u64);
 
@@ -50,29 +50,30 @@ pub struct CoreConfig {
     pub pg: PgId,
     /// Grows by one with every change.
     pub epoch: Epoch,
-    /// Who orders and answers; none means unavailable.
+    /// The device that orders writes and serves clients; `None` if the PG is unavailable.
     pub primary: Option<DeviceId>,
-    /// The copies that hold every acknowledged write.
+    /// The replicas that hold every acknowledged write.
     pub in_sync: Vec<Member>,
-    /// Names the memory that holds what was acknowledged and not flushed; travels with acknowledgements (S14).
+    /// Changes when acknowledged but unflushed writes may have been lost; sent with each acknowledgement (S14).
     pub volatility: VolatilityId,
-    /// The pool acknowledges what every in-sync copy holds in memory (S14); else what is durable on all. Never changes.
+    /// Whether a write is acknowledged once it is in memory, rather than durable, on all in-sync replicas (S14). Never
+    /// changes.
     pub writeback: bool,
-    /// An operator promoted the primary's copy, which was not in sync (S12): what it has counts, as it is.
+    /// An operator force-promoted the primary while it was out of sync (S12), so its data is authoritative.
     pub forced: bool,
-    /// The primary answers nothing before the MDM has committed that it will (S11).
+    /// The primary must not serve until the MDM has committed its activation (S11).
     pub to_activate: bool,
 }
 
 impl CoreConfig {
-    /// The primary with its incarnation: the life of it that this epoch names (S2).
+    /// Returns the primary, with the incarnation that this epoch names (S2).
     pub fn primary_member(&self) -> Option<Member> {
         let device = self.primary?;
         self.in_sync.iter().copied().find(|member| member.device == device)
     }
 }
 
-/// Whose operation ids these are: ids are unique per (SDC, volume) (S7).
+/// The scope of operation ids, which are unique per (SDC, volume) (S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClientKey {
     /// The client host.
@@ -82,11 +83,11 @@ pub struct ClientKey {
 }
 
 impl ClientKey {
-    /// No client has this id. A move writes under it, always as operation 0: its writes may run any number of times (L16).
+    /// Reserved client id for volume moves. Their writes are idempotent and always use operation 0 (L16).
     pub const MOVE: SdcId = SdcId(0);
 }
 
-/// A piece of a chunk, in bytes from the chunk's start.
+/// A byte range within a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Extent {
     /// First byte.
@@ -96,7 +97,7 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// Whether the two have a byte in common.
+    /// Returns whether the two extents overlap.
     pub const fn overlaps(self, other: Self) -> bool {
         (self.offset as u64) < other.offset as u64 + other.length as u64
             && (other.offset as u64) < self.offset as u64 + self.length as u64
@@ -105,12 +106,12 @@ impl Extent {
     /// A whole chunk.
     pub const CHUNK: Self = Self { offset: 0, length: CHUNK_SIZE };
 
-    /// One block.
+    /// Returns the extent of block `number`.
     pub const fn block(number: u16) -> Self {
         Self { offset: number as u32 * BLOCK_SIZE, length: BLOCK_SIZE }
     }
 
-    /// The blocks that have a byte in it.
+    /// Returns this extent rounded outward to block boundaries.
     #[must_use]
     pub const fn whole_blocks(self) -> Self {
         let start = self.offset - self.offset % BLOCK_SIZE;
@@ -118,7 +119,7 @@ impl Extent {
         Self { offset: start, length: end - start }
     }
 
-    /// The smallest that holds both.
+    /// Returns the smallest extent that contains both extents.
     #[must_use]
     pub fn joined(self, other: Self) -> Self {
         let end = |extent: Self| extent.offset.saturating_add(extent.length);
@@ -136,41 +137,41 @@ pub enum WriteKind<D> {
     Zeroes,
 }
 
-/// A write with its place in the order: what every copy applies, journals and remembers, all three in one step.
+/// A write that has a sequence number. Every replica applies, journals and records it in one step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OrderedWrite<D> {
-    /// Epoch it was ordered in and place in the order; it becomes the chunk's version.
+    /// The epoch and sequence number of the write; becomes the chunk's version.
     pub version: Version,
-    /// The place: order, version and operation ids are those of all its layers (L8).
+    /// The chunk stack. All its layers share one order, version and set of operation ids (L8).
     pub chunk: ChunkId,
-    /// The layer that it changes.
+    /// The layer being written.
     pub layer: LayerId,
-    /// Where in the chunk.
+    /// The byte range within the chunk.
     pub extent: Extent,
-    /// What.
+    /// Data or zeros.
     pub kind: WriteKind<D>,
-    /// What every copy has set aside for it (L14).
+    /// The space reservation that every replica holds for this write (L14).
     pub room: Option<Ask>,
-    /// Whose operation (S7).
+    /// The client that issued the write (S7).
     pub client: ClientKey,
-    /// The same on every resend (S7).
+    /// The operation id, which is the same on every resend (S7).
     pub operation: OperationId,
-    /// The client will never resend an operation below this one; their records go.
+    /// The client never resends operations below this id, so their records are dropped.
     pub low_water: OperationId,
-    /// Which request it works for. Passed on and never looked at; it is not stored.
+    /// Trace context of the request. Forwarded, but never interpreted or stored.
     pub trace: Option<TraceBytes>,
 }
 
-/// That an operation was executed, by which write (S7).
+/// Records which write executed an operation, to detect resends (S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OperationEntry {
-    /// Whose.
+    /// The client that issued the operation.
     pub client: ClientKey,
-    /// Which.
+    /// The operation id.
     pub operation: OperationId,
-    /// The write that executed it.
+    /// The version of the write that executed the operation.
     pub version: Version,
-    /// The chunk it wrote: undoing a chunk's writes undoes their ids.
+    /// The chunk written. Rolling back a chunk's writes also removes their operation ids.
     pub chunk: ChunkId,
 }
 
@@ -188,9 +189,9 @@ pub struct OperationSnapshot {
 pub struct Recovered {
     /// The highest sequence of any chunk, operation entry or tombstone.
     pub highest: Sequence,
-    /// The last watermark persisted with an effect; a lower bound, so it may be old but never too high.
+    /// The last persisted watermark. A lower bound: it may be stale, but is never too high.
     pub watermark: Sequence,
-    /// The volatility id that the watermark was persisted under: its lineage (S25).
+    /// The volatility id under which the watermark was persisted, and for which it is valid (S25).
     pub lineage: VolatilityId,
     /// The operation table.
     pub operations: OperationSnapshot,
@@ -201,69 +202,69 @@ pub struct Recovered {
 pub struct ChunkEntry {
     /// The chunk.
     pub chunk: ChunkId,
-    /// Its version; none is *unsynced*, which equals nothing (S10).
+    /// The chunk's version; `None` if it is marked *unsynced*, which equals no version (S10).
     pub version: Option<Version>,
 }
 
-/// What a copy found when it read a whole chunk, each block against its checksum.
+/// The result of reading a whole chunk on one replica and verifying each block's checksum.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VerifiedChunk {
-    /// None: unsynced, or there is no such chunk.
+    /// The chunk's version; `None` if the chunk is unsynced or absent.
     pub version: Option<Version>,
-    /// As they are stored.
+    /// The stored checksums.
     pub sums: Sums,
-    /// The blocks that cannot be read, in rising order.
+    /// The unreadable blocks, in ascending order.
     pub bad: Vec<LayerBlock>,
 }
 
 /// How the scrub of one chunk ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScrubOutcome {
-    /// Every copy was read and compared; what was wrong was put right, as far as it can be.
+    /// All replicas were read and compared, and errors were repaired where possible.
     Checked(ScrubFindings),
-    /// It was written meanwhile: come back later.
+    /// The chunk is being written or has changed; retry later.
     Busy,
-    /// Copies seem to differ: ask again, after a while.
+    /// The replicas appear to differ; scrub again later to confirm.
     Suspect,
-    /// A copy is not there, or this one does not lead any more.
+    /// The scrub could not run or finish, for example because a replica is unreachable or the primary changed.
     Interrupted,
 }
 
 /// What a scrub found in one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubFindings {
-    /// Blocks that could not be read here.
+    /// Number of unreadable blocks on the primary.
     pub bad_here: usize,
-    /// Blocks that other copies could not read.
+    /// Number of unreadable blocks on secondaries.
     pub bad_elsewhere: usize,
-    /// Copies that differed from this one, though they should be equal (I4): critical.
+    /// Number of secondaries that differ from the primary. This violates I4 and is critical.
     pub differing: usize,
 }
 
-/// Neighbouring blocks of a layer.
+/// Consecutive blocks of one layer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BlockRun<D> {
-    /// The living layer.
+    /// The live layer that contains the blocks.
     pub layer: LayerId,
     /// The first block.
     pub first_block: u16,
-    /// How many.
+    /// The number of blocks.
     pub blocks: u16,
-    /// What they are in that layer.
+    /// The content of the blocks in that layer.
     pub fill: Fill<D>,
 }
 
-/// What makes another copy of a chunk equal to the primary's: the version and the blocks that differ.
+/// The delta that makes another replica of a chunk equal to the primary's: the version and the differing blocks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkImage<D> {
-    /// The primary's version; none: the primary has no such chunk, so the other copy removes its own.
+    /// The primary's version; `None` if the primary has no such chunk, so the receiver deletes its own.
     pub version: Option<Version>,
-    /// The tree by which the layers live that it names. It is applied by the same one: what a copy has merged since counts as it did
-    /// when they were compared (L11). None: there is layer 0 alone.
+    /// The layer tree that the runs refer to; `None` if there is only layer 0. The delta is applied under the same
+    /// tree, so layers that the receiver has merged since are treated as they were at the comparison (L11).
     pub tree: Option<Arc<Tree>>,
     /// The differing blocks in rising order.
     pub runs: Vec<BlockRun<D>>,
-    /// More blocks differ than these, which are as many as one message has.
+    /// More blocks differ than fit into this message.
     pub more: bool,
 }
 
@@ -272,99 +273,102 @@ pub struct ChunkImage<D> {
 pub struct Proposal {
     /// The placement group.
     pub pg: PgId,
-    /// Refused unless this is the present epoch.
+    /// The MDM rejects the proposal unless this is the current epoch.
     pub expected_epoch: Epoch,
-    /// The in-sync set to come.
+    /// The proposed in-sync set.
     pub in_sync: Vec<Member>,
-    /// Why, for events and `pflex why`.
+    /// The reason, shown in events and by `pflex why`.
     pub reason: ProposalReason,
 }
 
 /// Why a configuration should change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposalReason {
-    /// A backup did not answer in time, or its connection is gone.
+    /// A secondary timed out or disconnected.
     BackupSilent(Member),
-    /// A backup said that it cannot apply an ordered write (S4).
+    /// A secondary reported that it cannot apply an ordered write (S4).
     BackupCannotApply(Member),
-    /// A joiner holds everything (S3).
+    /// A joiner has finished its resync (S3).
     JoinerSynced(Member),
-    /// The primary itself cannot apply an ordered write and gives the group up (S4).
+    /// The primary cannot apply an ordered write and steps down (S4).
     PrimaryCannotApply(Member),
-    /// Nothing changes: the primary is about to answer (S11). Committed, it is answered by `Event::Activated`.
+    /// The primary is ready to serve; the membership stays the same (S11). `Event::Activated` reports the commit.
     Activation,
-    /// The primary has just come back, and this copy in sync has more than it: that one should lead (S26).
+    /// The primary has just restarted, and this in-sync replica has newer writes and should be primary instead (S26).
     HasMore(Member),
-    /// This copy came back without writes that are committed (S26). It leaves, whoever is left, and is not chosen again.
+    /// This replica restarted without committed writes (S26). It is removed even if it is the last one, and is not made
+    /// primary again.
     LostWrites(Member),
 }
 
-/// Why a request was not executed. Every one but `OldOperation` and `LostMemory` may be sent again, under the same operation id.
+/// Why a request was not executed. The client may retry under the same operation id, except after `OldOperation` and
+/// `LostMemory`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
-    /// Ask the primary of the present epoch.
+    /// The request must go to the primary of the current epoch.
     #[error("this copy is not the primary in epoch {epoch}")]
     NotPrimary {
-        /// The epoch this copy knows.
+        /// This replica's epoch.
         epoch: Epoch,
     },
-    /// The request named another epoch than this copy is in.
+    /// The request's epoch differs from this replica's.
     #[error("the placement group is in epoch {epoch}")]
     WrongEpoch {
-        /// The epoch this copy knows; lower than the request's when this copy is behind.
+        /// This replica's epoch; lower than the request's if this replica is behind.
         epoch: Epoch,
     },
-    /// A new epoch is being opened (S1, S6).
+    /// The primary of a new epoch is still reconciling or waiting for old leases (S1, S6).
     #[error("epoch {epoch} is being opened")]
     Opening {
-        /// That epoch.
+        /// The new epoch.
         epoch: Epoch,
     },
-    /// A read needs leases from all in-sync copies, and one has lapsed (S5).
+    /// A read needs leases from all in-sync replicas, and one is missing or has expired (S5).
     #[error("no read lease from every in-sync copy in epoch {epoch}")]
     NoLease {
-        /// The present epoch.
+        /// The current epoch.
         epoch: Epoch,
     },
-    /// A bound of `limits` is reached.
+    /// A limit in `limits` has been reached.
     #[error("the placement group has as many requests in flight as it may")]
     Busy,
     /// The operation table cannot grow (S7).
     #[error("the placement group remembers operations of as many clients and volumes as it can; delete unused volumes")]
     OperationsFull,
-    /// An in-sync copy has no room for a new chunk (S4).
+    /// An in-sync replica has no space for the write (S4).
     #[error("device {device} has no space for another chunk")]
     NoSpace {
-        /// The device.
+        /// The full device.
         device: DeviceId,
     },
     /// The client promised never to send this operation again.
     #[error("the operation is below the client's low-water mark")]
     OldOperation,
-    /// The write was ordered, and then this copy lost its role: it may be executed or undone. Send it again.
+    /// This replica lost the primary role after ordering the write, which may yet commit or be rolled back. The client
+    /// must resend it.
     #[error("the outcome is not known here; epoch {epoch} decides it")]
     OutcomeUnknown {
-        /// The epoch this copy knows.
+        /// This replica's epoch.
         epoch: Epoch,
     },
-    /// The store could not read, and no other in-sync copy can.
+    /// No in-sync replica can read the data.
     #[error("the store cannot read this extent")]
     Unreadable,
-    /// The store could not read, but another in-sync copy may (`repairs`).
+    /// The local read failed, but another in-sync replica may have the data (see `repairs`).
     #[error("the store cannot read this extent now, and another copy may have it")]
     Unrepaired,
-    /// A FLUSH named memory that no copy has any more: what was acknowledged with it and not flushed may be lost (S14).
+    /// A FLUSH named an old volatility id: unflushed writes acknowledged under that id may be lost (S14).
     #[error("no copy kept the memory that held these writes: they name {named}, this is {present}; some may be lost")]
     LostMemory {
-        /// What the writes were acknowledged with.
+        /// The volatility id under which the writes were acknowledged.
         named: VolatilityId,
-        /// The present one.
+        /// The current volatility id.
         present: VolatilityId,
     },
-    /// The write was not ordered yet when its session or token became void (S9, S20).
+    /// The write's session or token became invalid before the write was ordered (S9, S20).
     #[error("the request was discarded before it was ordered")]
     Cancelled,
-    /// This copy failed and waits to be replaced (S4).
+    /// This replica has failed and is waiting to be replaced (S4).
     #[error("this copy cannot apply writes and has left the placement group")]
     CopyFailed,
 }
@@ -372,19 +376,19 @@ pub enum Refusal {
 /// The answer to a client request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome<D> {
-    /// The write is durable on every in-sync copy, or in a writeback pool held by each. Also the answer to every resend.
+    /// The write is durable (in a writeback pool: in memory) on every in-sync replica. Resends get the same reply.
     Written {
-        /// Of the present epoch (S14).
+        /// The volatility id of the current epoch (S14).
         volatility: VolatilityId,
-        /// The place the write was given when it was first executed.
+        /// The version assigned when the write was first executed.
         version: Version,
     },
-    /// Everything that was acknowledged in this group with this volatility id is durable on every in-sync copy (S14).
+    /// All writes that this PG acknowledged under this volatility id are durable on every in-sync replica (S14).
     Flushed {
-        /// Of the present epoch, and as the request named it.
+        /// The current volatility id, which equals the request's.
         volatility: VolatilityId,
     },
-    /// The bytes asked for.
+    /// The read succeeded.
     Read {
         /// The payload.
         data: D,
@@ -393,22 +397,22 @@ pub enum Outcome<D> {
     Refused(Refusal),
 }
 
-/// Why a joiner is not filled, although it is there. It is tried again, less and less often.
+/// Why the resync of a reachable joiner is stalled. The primary retries with exponential backoff.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum JoinTrouble {
     /// The primary cannot read a chunk that it should copy.
     Unreadable {
-        /// Which.
+        /// The unreadable chunk.
         chunk: ChunkId,
     },
     /// The joiner has no space for a chunk.
     NoSpace {
-        /// Its device.
+        /// The joiner's device.
         device: DeviceId,
     },
     /// The joiner could not apply a write.
     CannotApply {
-        /// Its device.
+        /// The joiner's device.
         device: DeviceId,
     },
 }

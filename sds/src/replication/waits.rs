@@ -1,21 +1,21 @@
-//! What a new primary waits for before it answers (S6): until nothing that this device granted to an earlier primary, in
-//! this life or an earlier one, can still be in use.
+//! The lease wait of a new primary (S6): it may not serve while a lease that this device granted to an earlier primary,
+//! in any incarnation, can still be in use.
 //!
-//! A primary answers reads only with leases of all other in-sync copies, so what this device granted is all that matters
-//! to this device's groups. A grant ends by itself; earlier when its holder says that it has left the epoch, which every
-//! message of a newer epoch says, or when its holder is proven dead (S8).
+//! A primary serves reads only with leases from all other in-sync replicas, so this device need consider only its own
+//! grants. A grant ends when it expires, when its holder sends any message from a newer epoch, or when its holder is
+//! proven dead (S8).
 
 use pflex_proto::ids::Member;
 
 use super::lease::Leases;
 use super::types::Time;
 
-/// See the module.
+/// The leases that must end before this replica may serve as primary.
 #[derive(Clone, Debug)]
 pub(super) struct Waits {
-    /// When everything has lapsed that this device granted in an earlier life, and forgot.
+    /// When the unknown leases granted by earlier incarnations of this device have expired.
     forgotten: Time,
-    /// Earlier primaries, and when what they were granted lapses.
+    /// Earlier primaries, and when their leases expire.
     holders: Vec<(Member, Time)>,
 }
 
@@ -24,12 +24,12 @@ impl Waits {
         Self { forgotten, holders: Vec::new() }
     }
 
-    /// There was no earlier primary, and no earlier life of this device granted anything for the group.
+    /// Skips the restart wait: there was no earlier primary, and no earlier incarnation granted a lease for this PG.
     pub(super) fn nothing_was_granted(&mut self) {
         self.forgotten = Time(0);
     }
 
-    /// The group leaves the epoch of this primary.
+    /// Records the lease of `holder`, the primary of the epoch that is ending.
     pub(super) fn holder(&mut self, now: Time, holder: Member, lapses: Time) {
         self.holders.retain(|(known, until)| *until > now && *known != holder);
         if lapses > now {
@@ -37,7 +37,7 @@ impl Waits {
         }
     }
 
-    /// It has left every earlier epoch, and refused what it had not answered.
+    /// Ends the wait for `holder`, which has left all earlier epochs and rejected its pending requests.
     pub(super) fn handed_back(&mut self, holder: Member) {
         self.holders.retain(|(known, _)| *known != holder);
     }

@@ -1,4 +1,4 @@
-//! Places with layers (L8 to L11, L14): what waits for what, and what copies may do by themselves.
+//! Tests of chunk stacks with layers (L8 to L11, L14): reservations, locking and merging.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use pflex_proto::tree::Tree;
 
 use super::*;
 
-/// A volume with a snapshot: its tree and its head.
+/// Returns the tree and head of a volume with one snapshot.
 fn volume() -> (Arc<Tree>, Head) {
     let mut tree = Tree::new();
     let head = tree.grow(LayerId(0)).unwrap();
@@ -19,7 +19,7 @@ fn trees(tree: &Arc<Tree>) -> Event<u64> {
     Event::Trees(Arc::new([(VtreeId::default(), Arc::clone(tree))].into()))
 }
 
-/// What every copy is asked for: the questions to the own store, and those to another one.
+/// Returns the block reservations requested from the local store and from other replicas.
 fn asked(out: &Out) -> (Vec<Ask>, Vec<(Round, Ask)>) {
     let own = out.iter().filter_map(|effect| match effect {
         Effect::ReserveBlocks { ask, .. } => Some(*ask),
@@ -48,7 +48,7 @@ fn each_write_asks_every_copy_for_room_and_waits_for_nobody_else() {
     let given_back = out.iter().position(|effect| matches!(effect, Effect::ReleaseBlocks { blocks: Some(1) }));
     let is_applied = out.iter().position(|effect| matches!(effect, Effect::Apply { .. }));
     assert!(given_back.is_some_and(|at| Some(at + 1) == is_applied), "it takes its promise with it: {out:?}");
-    // The first one is refused here. What the other copy has promised goes back with the next tick.
+    // The local store rejects the first write. The secondary's reservation is released on the next tick.
     let out = talk.tell(Event::BlocksReserved { ask: *one, granted: false });
     assert_eq!(answers(&out), [(1, Outcome::Refused(Refusal::NoSpace { device: DeviceId(1) }))]);
     let keeps = told(&talk.tell(Event::Tick { jitter: 0 }));
@@ -62,7 +62,7 @@ fn a_write_that_waited_asks_for_room_whatever_was_seen_before() {
     let mut talk = Talk::with(&[]);
     let part = Extent { offset: 100, length: 10 };
     talk.write(1, |write| (write.head, write.extent, write.merge) = (head.clone(), part, true));
-    // Its block is there when it comes; zeros that are ordered before it may have taken it away.
+    // The write's block exists on arrival, but zeroing ordered ahead of it could free the block.
     assert_eq!(talk.write(2, |write| write.head = head.clone()), []);
     let out = talk.tell(Event::Merged { request: RequestId(1), merged: Some((BLOCK, 1)) });
     assert_eq!(applied(&out), [(1, BLOCK)]);
@@ -86,7 +86,7 @@ fn a_backup_keeps_room_as_long_as_its_primary_wants_it() {
     let out = backup.hear(member(2), reserve(1));
     assert!(matches!(told(&out)[..], [Body::BlocksReserved { granted: true, .. }]), "asked again, promised once");
     assert_eq!(out.len(), 1);
-    // The second is free at once, the third when the store has answered.
+    // Reservation 2 is released immediately, reservation 3 once the store has replied.
     let out = backup.hear(member(2), Body::KeepBlocks { round, wanted: vec![Ask(1)] });
     assert_eq!(out, [Effect::ReleaseBlocks { blocks: Some(3) }]);
     let out = backup.tell(Event::BlocksReserved { ask: Ask(3), granted: true });
@@ -114,7 +114,7 @@ fn copies_never_differ_by_more_than_a_mebibyte_of_a_place() {
 }
 
 impl Talk {
-    /// Serving alone, and device 2 joins, which lacks place 0 of a volume with layers.
+    /// Returns a sole primary that is resyncing device 2, which lacks chunk stack 0 of a volume with layers.
     fn with_a_joiner_of_layers(tree: &Arc<Tree>) -> (Self, Round, Out) {
         let mut talk = Self::with(&[]);
         talk.tell(trees(tree));
@@ -130,7 +130,7 @@ impl Talk {
         (talk, round, out)
     }
 
-    /// The joiner says what it has, the own store reads the next part, and that is sent.
+    /// Runs one resync step: the joiner sends checksums and the store reads a delta. Returns the message sent.
     fn part(&mut self, round: Round, tree: &Arc<Tree>, more: bool) -> Body<u64> {
         let (chunk, sums) = (chunk(0), Sums::Layers(Arc::clone(tree), Vec::new()));
         self.hear(member(2), Body::Sums { round, chunk, sums });
@@ -148,7 +148,7 @@ fn a_place_with_many_layers_is_copied_before_it_is_held_and_each_part_is_answere
     assert_eq!(told(&out), std::slice::from_ref(&asks));
     let synced = Body::ChunkSynced { round, chunk: chunk(0) };
     for operation in 1..=70 {
-        // Longer than any joiner may be silent, all parts together.
+        // Together, the parts take longer than the joiner timeout.
         talk.now = talk.now.plus(limits::JOINER_SILENT / 2);
         assert!(told(&talk.tell(Event::Tick { jitter: 0 })).is_empty());
         let sent = talk.part(round, &tree, operation < 70);
@@ -178,7 +178,7 @@ fn a_copy_merges_nothing_while_an_image_of_the_place_may_be_under_way() {
     backup.hear(member(2), Body::Fix { round, chunk, image, operations: Vec::new() });
     backup.hear(member(2), Body::Open { round, last: Sequence(3), operations: OperationSnapshot::default() });
     assert!(backup.pg.may_merge(chunk), "the epoch is open");
-    // A scrub mends it.
+    // A scrub starts to fix the chunk.
     backup.hear(member(2), asks);
     assert!(!backup.pg.may_merge(chunk));
     backup.tell(Event::PeerConnected(member(2)));

@@ -1,8 +1,8 @@
-//! When a primary asks for leases.
+//! Tests of when a primary requests leases.
 
 use super::*;
 
-/// How often it asks from its first word to the backup on until it serves, of an epoch in which leases are held or not.
+/// Counts the lease requests after the initial one until the primary serves. `held`: it already has the lease.
 fn asks(held: bool) -> usize {
     let leases = Leases::new(member(1), Time(0));
     let pg = Pg::new(PgId::default(), member(1), Recovered::default(), &leases);
@@ -24,8 +24,8 @@ fn asks(held: bool) -> usize {
     asked
 }
 
-/// A backup that hears of an epoch after its primary cannot grant for it when it is asked first. When all have opened it they
-/// can; without another question the reads of the group would wait for the renewal, up to a second.
+/// A secondary that learns of an epoch after its primary cannot grant the first lease request, but can after
+/// reconciliation. Without a second request, reads would wait up to a second for the periodic renewal.
 #[test]
 fn who_begins_to_answer_without_leases_asks_again() {
     assert_eq!(asks(false), 1);

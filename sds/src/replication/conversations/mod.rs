@@ -1,4 +1,4 @@
-//! Short conversations with one replica, where the exact answer matters: what the simulator reaches only by chance.
+//! Scripted tests of one replica, for exact replies and for cases that the simulator reaches only by chance.
 
 use pflex_proto::ids::{
     ChunkId, DeviceId, Epoch, Incarnation, Member, OperationId, PgId, SdcId, SdsId, Sequence, Version, VolatilityId,
@@ -25,18 +25,18 @@ fn chunk(n: u64) -> ChunkId {
 
 const BLOCK: Extent = Extent { offset: 0, length: 4096 };
 
-/// Device 1 in epoch 1, where device 1 is primary.
+/// Test harness for the replica on device 1, by default the primary of epoch 1.
 struct Talk {
     pg: Pg<u64>,
     leases: Leases,
     now: Time,
     ticket: EffectTicket,
-    /// Chunks may be copied as soon as it asks.
+    /// Grant resync permits immediately.
     permits: bool,
 }
 
 impl Talk {
-    /// Serving, with these in-sync backups, all of them opened.
+    /// Returns a serving primary with these reconciled secondaries.
     fn with(backups: &[u32]) -> Self {
         let leases = Leases::new(member(1), Time(0));
         let pg = Pg::new(PgId::default(), member(1), Recovered::default(), &leases);
@@ -52,7 +52,7 @@ impl Talk {
         talk
     }
 
-    /// A backup of device 2, opened in round 1.
+    /// Returns a secondary whose primary is device 2, reconciled in round 1.
     fn backup() -> Self {
         let leases = Leases::new(member(1), Time(0));
         let pg: Pg<u64> = Pg::new(PgId::default(), member(1), Recovered::default(), &leases);
@@ -80,7 +80,7 @@ impl Talk {
         out
     }
 
-    /// Stands in for empty peers and an empty store while an epoch opens.
+    /// Simulates empty peers and an empty store during reconciliation.
     fn agree(&mut self, effect: Effect<u64>) -> Out {
         match effect {
             Effect::ListVersions { round, .. } => self.tell(Event::Listed { round, entries: Vec::new() }),
@@ -123,7 +123,7 @@ impl Talk {
     }
 }
 
-/// Of a chunk without layers, whose first block differs.
+/// Returns the delta of a chunk without layers whose first block differs.
 fn image(data: u64) -> ChunkImage<u64> {
     let version = Some(Version { epoch: Epoch(1), sequence: Sequence(1) });
     let run = BlockRun { layer: Default::default(), first_block: 0, blocks: 1, fill: Fill::Data(data) };
@@ -217,7 +217,7 @@ fn a_write_behind_zeros_asks_for_space_again() {
     let mut talk = Talk::with(&[2]);
     let part = Extent { offset: 100, length: 10 };
     talk.write(1, |write| (write.extent, write.merge) = (part, true));
-    // The chunk is there when they come, so neither asks; when the zeros are ordered it may be gone.
+    // The chunk exists when these writes arrive, so neither reserves space; the zeroing may then free it.
     talk.write(2, |write| (write.extent, write.kind) = (Extent::CHUNK, WriteKind::Zeroes));
     talk.write(3, |_| {});
     talk.write(4, |_| {});
@@ -265,7 +265,7 @@ fn what_an_earlier_scrub_of_a_chunk_has_asked_for_is_not_compared() {
     let (own, (round_again, second)) = asked(&talk.tell(Event::Scrub { chunk: chunk(0), confirmed: true }));
     assert!(round == round_again && first != second);
     let answer = |scrub, verified| Body::Verified { round, scrub, chunk: chunk(0), verified };
-    // The late answer of before; then the one of now.
+    // First the late reply to the earlier scrub, then the current one.
     talk.hear(member(2), answer(first, sound(1, 7)));
     let out = talk.tell(Event::Verified { round: own, chunk: chunk(0), verified: sound(2, 8) });
     assert_eq!(outcome(&out), None, "the other copy has not answered yet");
@@ -342,7 +342,7 @@ fn another_life_of_this_device_is_not_this_one() {
     assert_eq!(out, []);
 }
 
-/// What is asked of, and told to, device 2 while it joins.
+/// Returns the messages sent to device 2.
 fn told(out: &Out) -> Vec<Body<u64>> {
     let sent = out.iter().filter_map(|effect| match effect {
         Effect::Send(message) if message.to == member(2) => Some(message.body.clone()),
@@ -352,7 +352,7 @@ fn told(out: &Out) -> Vec<Body<u64>> {
 }
 
 impl Talk {
-    /// Serving alone, and device 2 joins, which lacks chunks 0 and 1. The round, and what it is asked first.
+    /// Returns a sole primary that is resyncing chunks 0 and 1 to device 2, the round, and the first requests.
     fn with_a_joiner() -> (Self, Round, Out) {
         let mut talk = Self::with(&[]);
         talk.tell(Event::PeerConnected(member(2)));
@@ -368,7 +368,7 @@ impl Talk {
         (talk, round, out)
     }
 
-    /// Compares a chunk and reads it; none: it cannot be read.
+    /// Delivers chunk `n`'s checksums and completes the delta read; `None` makes the read fail.
     fn read(&mut self, round: Round, n: u64, data: Option<u64>) -> Out {
         let (chunk, sums) = (chunk(n), Sums::default());
         let out = self.hear(member(2), Body::Sums { round, chunk, sums });
@@ -393,7 +393,7 @@ fn a_chunk_that_cannot_be_read_holds_up_itself_alone_and_is_tried_less_and_less_
     let out = talk.hear(member(2), Body::ChunkSynced { round, chunk: chunk(1) });
     assert_eq!(told(&out), [], "it is not ready while a chunk is missing");
     assert_eq!(talk.pg.status().joining, Some((member(2), Some(1))));
-    // Writes go on, to the joiner only where it is as here.
+    // Writes continue, and are forwarded to the joiner only for synced chunks.
     assert_eq!(told(&talk.write(1, |_| {})), []);
     assert!(matches!(told(&talk.write(2, |write| write.chunk = chunk(1)))[..], [Body::Write { .. }]));
     let through = talk.pg.status().last;
@@ -504,7 +504,7 @@ fn space_that_a_write_does_not_use_is_given_back_once_all_have_answered() {
     talk.hear(three, answer(in_three, true));
     assert_eq!(released(&talk.tell(Event::Tick { jitter: 0 })), 2);
     assert_eq!(released(&talk.tell(Event::Tick { jitter: 0 })), 0, "once");
-    // One that is ordered uses it.
+    // An ordered write consumes its reservation.
     talk.write(2, |write| write.creates_chunk = true);
     talk.hear(two, answer(in_two, true));
     assert_eq!(applied(&talk.hear(three, answer(in_three, true))), [(2, BLOCK)]);

@@ -1,9 +1,8 @@
-//! What a primary asks the MDM for, and when it asks again.
+//! Tests of a primary's proposals to the MDM and their retries.
 
 use super::*;
 
-/// A refusal is a command of the MDMs' log: what is refused again and again is asked less and less often, until the map
-/// brings something new.
+/// Each rejection costs a Raft log entry, so repeated rejections back off exponentially until the map changes.
 #[test]
 fn what_the_mdm_refuses_is_proposed_less_and_less_often() {
     let proposes = |out: &Out| out.iter().any(|effect| matches!(effect, Effect::Propose(_)));

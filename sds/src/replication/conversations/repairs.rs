@@ -1,8 +1,8 @@
-//! Blocks that cannot be read here and are asked for elsewhere (S13).
+//! Tests of repairing unreadable blocks from a secondary (S13).
 
 use super::*;
 
-/// A write of part of a block that cannot be read here, while copy 2 is in sync; what is asked of that copy.
+/// Writes part of an unreadable block, and returns the repair request sent to secondary 2.
 fn unreadable_edge(talk: &mut Talk) -> Body<u64> {
     let part = Extent { offset: 100, length: 10 };
     talk.write(1, |write| (write.extent, write.merge) = (part, true));
@@ -52,7 +52,7 @@ fn a_block_of_another_version_or_of_none_is_not_taken_and_the_request_fails() {
     }
 }
 
-/// A write ended the repair that asked first, and the next one asks for the same block.
+/// A write ended the first repair, and a second repair requests the same block.
 #[test]
 fn an_answer_to_the_question_of_an_earlier_repair_does_not_say_that_the_block_is_lost() {
     let mut talk = Talk::with(&[2]);
@@ -64,7 +64,7 @@ fn an_answer_to_the_question_of_an_earlier_repair_does_not_say_that_the_block_is
     let [Effect::Repair { extent: BLOCK, data: 77, .. }, Effect::Merge { .. }] = out[..] else { panic!("{out:?}") };
 }
 
-/// It comes back, or leaves the group; until then nobody knows that the block is lost.
+/// The block is not known to be lost until the unresponsive replica replies or is removed.
 #[test]
 fn a_copy_that_does_not_answer_may_have_the_block() {
     for silent in [true, false] {
