@@ -1,4 +1,4 @@
-//! What lies between nodes: their connections, their leases, and the MDM.
+//! Simulated traffic between nodes: connections, leases, and exchanges with the MDM.
 
 use pflex_proto::ids::{DeviceId, Incarnation, PgId};
 
@@ -35,7 +35,7 @@ impl World {
         self.after(again, Happening::Reconnect(pair));
     }
 
-    /// The connection of a pair breaks: of what is under way some is lost, and each end notices when it does.
+    /// Breaks a connection. Some in-flight messages are lost, and each end notices after its own delay.
     pub(super) fn cut(&mut self, pair: Pair) {
         let Some(under_way) = self.network.cut(pair) else { return };
         for mut direction in under_way {
@@ -106,11 +106,11 @@ impl World {
         }
     }
 
-    /// Sends a configuration; it is as old as its way is long.
+    /// Sends the current configuration, which may be stale by the time it arrives.
     pub(super) fn tell(&mut self, device: DeviceId, incarnation: Incarnation, pg: PgId) {
         let (config, joiners) = (self.mdm.config(pg).clone(), self.mdm.joiners(pg));
         let delay = self.mdm_delay(device) + if self.rng.percent(10) { self.rng.below(1000 * MS) } else { 0 };
-        // One watch stream per device: news arrive in order.
+        // Each device has one watch stream, so updates arrive in order.
         let arrives = self.watch_ends.entry(device).or_default();
         *arrives = (*arrives).max(self.now + delay);
         let when = *arrives;

@@ -1,4 +1,4 @@
-//! A client: a few operations at once, each resent under its id until it is answered (S7).
+//! A simulated client. It runs a few operations at once and resends each under its id until it is answered (S7).
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use crate::replication::{ClientKey, Extent};
 use super::history::{Moment, Register};
 use super::store::{BLOCK, Data};
 
-/// What is asked.
+/// The kind of operation.
 #[derive(Clone, Debug)]
 pub(super) enum Action {
     Read,
     Write(OperationId, Data),
-    /// What must be durable on every in-sync copy when it is answered: the chunks that were written, with their versions.
+    /// A FLUSH, with the chunk versions that must be durable on every in-sync replica when it completes.
     Flush(VolatilityId, BTreeMap<ChunkId, Version>),
 }
 
@@ -23,23 +23,23 @@ pub(super) enum Action {
 pub(super) struct Pending {
     pub(super) pg: PgId,
     pub(super) chunk: ChunkId,
-    /// In worlds with layers: which volume.
+    /// The volume number, in simulations with layers.
     pub(super) volume: u32,
     pub(super) block: usize,
     pub(super) blocks: usize,
     pub(super) action: Action,
     pub(super) called: Moment,
     pub(super) tries: u64,
-    /// A write that is to be durable when it is answered.
+    /// The write must be durable when it is acknowledged.
     pub(super) fua: bool,
 }
 
-/// What a client knows of a group that it wrote since the last FLUSH (S14).
+/// A client's writes to one PG since its last FLUSH (S14).
 #[derive(Clone, Debug)]
 pub(super) struct Dirty {
     pub(super) volatility: VolatilityId,
     pub(super) chunks: BTreeMap<ChunkId, Version>,
-    /// Answered, with the block and the value.
+    /// The acknowledged blocks and their values.
     pub(super) values: Vec<(Register, u64)>,
 }
 
@@ -48,13 +48,13 @@ impl Pending {
         Extent { offset: self.block as u32 * BLOCK, length: self.blocks as u32 * BLOCK }
     }
 
-    /// What the history knows the chunk of this volume by.
+    /// Returns the history's key for this chunk of this volume.
     pub(super) fn register(&self) -> ChunkId {
         ChunkId { layer: LayerId(self.volume), ..self.chunk }
     }
 }
 
-/// See the module.
+/// A simulated client's pending operations and unflushed writes.
 pub(super) struct Client {
     pub(super) key: ClientKey,
     next_operation: u64,
@@ -80,7 +80,7 @@ impl Client {
         self.next_pending
     }
 
-    /// S14: a write was acknowledged. An id that differs from an earlier one is remembered, so that the FLUSH fails.
+    /// Records an acknowledged write. Keeps the oldest volatility id, so that a FLUSH fails if the id changed (S14).
     pub(super) fn acknowledged(
         &mut self,
         pg: PgId,
@@ -97,7 +97,7 @@ impl Client {
         dirty.values.extend(values);
     }
 
-    /// Everything below is answered and will not be sent again.
+    /// Returns the low-water mark: all operations below it are answered and will not be resent.
     pub(super) fn low_water(&self) -> OperationId {
         let open = self.pending.values().filter_map(|pending| match pending.action {
             Action::Write(operation, _) => Some(operation),

@@ -1,5 +1,5 @@
-//! Blocks go bad on disks, one copy of each at a time: reads of them fail until they are written again; and scrubs, which
-//! find them (S13).
+//! Media errors and the scrubs that find them (S13). A block goes bad on one replica at a time, and reads of it fail
+//! until it is rewritten.
 
 use pflex_proto::ids::{ChunkId, DeviceId, PgId};
 use pflex_proto::tree::Tree;
@@ -10,7 +10,7 @@ use super::node::Node;
 use super::store::{BLOCKS, Data};
 use super::world::World;
 
-/// Just before a request looks at the chunk.
+/// Sometimes corrupts a block just before a request accesses its chunk.
 pub(super) fn aim_at_request(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId) {
     if world.stormy && world.decay.percent(5) {
         let block = world.decay.below(BLOCKS as u64) as usize;
@@ -18,8 +18,8 @@ pub(super) fn aim_at_request(world: &mut World, device: DeviceId, pg: PgId, chun
     }
 }
 
-/// Just before a chunk is compared, by a primary that opens its epoch or fills a joiner; or just when a copy is asked
-/// for what another one cannot read, which it then cannot either, in another place.
+/// Sometimes corrupts a block on the sender just as it compares the chunk (reconciliation or resync) or fetches another
+/// of its blocks for a repair.
 pub(super) fn aim_at_message(world: &mut World, sender: DeviceId, pg: PgId, body: &Body<Data>) {
     if let Body::SumsRequest { chunk, .. } | Body::FetchBlocks { chunk, .. } = body
         && world.stormy
@@ -30,7 +30,7 @@ pub(super) fn aim_at_message(world: &mut World, sender: DeviceId, pg: PgId, body
     }
 }
 
-/// In calm: many blocks, each on one copy.
+/// Corrupts many blocks, each on one replica. Used after the fault phase.
 pub(super) fn everywhere(world: &mut World) {
     for pg in world.mdm.pgs() {
         let replicas = world.mdm.replicas(pg).to_vec();
@@ -46,7 +46,7 @@ pub(super) fn everywhere(world: &mut World) {
     }
 }
 
-/// One block, if another copy that is in sync and up has it.
+/// Corrupts one block, provided that another running in-sync replica has it.
 fn spoil(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: usize) {
     if !world.decays {
         return;
@@ -71,7 +71,7 @@ fn spoil(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: u
     }
 }
 
-/// The same where a block has a place in several layers: in one of them.
+/// Like `spoil` for a chunk stack with layers: corrupts the block in one of them.
 fn spoil_layer(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: usize, tree: &Tree) {
     let Some(store) = world.nodes[&device].stores.get(&pg) else { return };
     let layers = store.layers_with(chunk, tree, block);
@@ -92,7 +92,7 @@ fn spoil_layer(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, bl
     }
 }
 
-/// What is left is readable again: some of it may be on the only copy in sync.
+/// Makes all bad blocks readable again, because some may be on the only in-sync replica.
 pub(super) fn heal(world: &mut World) {
     for store in world.nodes.values_mut().flat_map(|node| node.stores.values_mut()) {
         store.applied.bad.clear();
@@ -100,13 +100,13 @@ pub(super) fn heal(world: &mut World) {
     }
 }
 
-/// Now and then a primary looks at a chunk on all copies; from some moment on until it has looked at all.
+/// Scrubs a random chunk occasionally, or the next chunk of `to_scrub` during the final full scrub.
 pub(super) fn scrub_sometimes(world: &mut World, device: DeviceId, pg: PgId) -> Result<(), String> {
     let wanted = world.to_scrub.keys().find(|(of, _)| *of == pg).map(|(_, chunk)| *chunk);
     let chunk = match wanted {
         Some(chunk) if world.mdm.config(pg).primary == Some(device) => Some(chunk),
         Some(_) => None,
-        // One that was given up and does not know it is busiest: others may have merged what it has not.
+        // A deposed primary with a stale map always scrubs: others may have merged layers that it has not.
         None if (world.decays || world.volumes.is_some())
             && world.stormy
             && (world.is_behind(device) || world.decay.percent(10)) =>
@@ -123,13 +123,13 @@ pub(super) fn scrub_sometimes(world: &mut World, device: DeviceId, pg: PgId) -> 
     world.step(device, pg, Event::Scrub { chunk, confirmed })
 }
 
-/// A scrub has ended. Copies of a chunk that nobody writes are equal, unless they were made to differ (I4).
+/// Checks a scrub result: replicas must be equal unless the test made them differ (I4).
 pub(super) fn scrubbed(world: &mut World, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) -> Result<(), String> {
     let ScrubOutcome::Checked(found) = outcome else { return Ok(()) };
     if found.differing > 0 && !world.falsified.contains(&chunk) {
         return Err(format!("I4: pg {pg}: a scrub of {chunk} finds {found:?}"));
     }
-    // Not seen before the last time.
+    // Count down the scrubs still required for this chunk.
     if let Some(left) = world.to_scrub.get_mut(&(pg, chunk)) {
         *left -= 1;
         if *left == 0 {
@@ -139,7 +139,7 @@ pub(super) fn scrubbed(world: &mut World, pg: PgId, chunk: ChunkId, outcome: Scr
     Ok(())
 }
 
-/// In calm: every chunk, twice; some copies differ from their primaries' before.
+/// Schedules two scrubs of every chunk, after making some secondaries differ from their primaries.
 pub(super) fn scrub_everything(world: &mut World) {
     for pg in world.mdm.pgs() {
         let Some(primary) = world.mdm.config(pg).primary else { continue };
@@ -160,11 +160,11 @@ pub(super) fn scrub_everything(world: &mut World) {
     }
 }
 
-/// Everything was scrubbed, so nothing is bad anywhere.
+/// Checks that no replica has a bad block after the full scrub.
 pub(super) fn none_anywhere(world: &World) -> Result<(), String> {
     for (device, node) in &world.nodes {
         for (pg, store) in &node.stores {
-            // Of layers of nobody nothing is missed.
+            // Bad blocks in unreferenced layers do not matter.
             let is_missed =
                 |tree: &Tree| store.applied.chunks.keys().any(|chunk| !store.bad_layers(*chunk, tree).is_empty());
             if world.tree().map_or(!store.applied.bad.is_empty(), |tree| is_missed(&tree)) {
@@ -175,10 +175,10 @@ pub(super) fn none_anywhere(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Everything was read, so everything that was bad where reads go is repaired.
+/// Checks that no primary has a bad block after everything was read.
 pub(super) fn none_at_primaries(world: &World) -> Result<(), String> {
     if world.volumes.is_some() {
-        // No volume need see what two of them stand on.
+        // A block of a shared layer may be visible to no volume, and is then never read.
         return Ok(());
     }
     for pg in world.mdm.pgs() {

@@ -1,7 +1,7 @@
-//! The placement groups double (S25): the MDM says so once, in the middle of the load, and each device follows when it hears of it
-//! (`worker::sorting`), at the first configuration of any group that comes from a map with more groups.
+//! PG split (S25). The MDM splits all PGs once, under load. Each device follows (as in `worker::sorting`) when it
+//! receives the first configuration from a map with more PGs.
 //!
-//! Of the chunks of a group those with an odd number go to the other half.
+//! The odd-numbered chunks of a PG move to the new PG.
 
 use pflex_proto::ids::{ChunkId, DeviceId, PgId, PgIndex};
 
@@ -12,7 +12,7 @@ use super::store::{Image, PgStore};
 use super::world::{MS, World};
 use crate::replication::EffectTicket;
 
-/// How many groups there were, and whether there are twice as many.
+/// The initial number of PGs, and whether they have split.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Groups {
     pub(super) first: u32,
@@ -20,7 +20,7 @@ pub(super) struct Groups {
 }
 
 impl Groups {
-    /// The group of a chunk.
+    /// Returns the PG of a chunk.
     pub(super) fn of(&self, chunk: ChunkId) -> PgId {
         let (whole, number) = (chunk.index.0 / (CHUNKS_PER_PG + 1), chunk.index.0 % (CHUNKS_PER_PG + 1));
         let pg = PgId { pool: pflex_proto::ids::PoolId(1), index: PgIndex(whole as u32) };
@@ -31,7 +31,7 @@ impl Groups {
         PgId { index: PgIndex(pg.index.0 + self.first), ..pg }
     }
 
-    /// The group that was one with this one.
+    /// Returns the PG that `pg` was part of before the split.
     pub(super) fn whole(&self, pg: PgId) -> PgId {
         PgId { index: PgIndex(pg.index.0 % self.first), ..pg }
     }
@@ -45,8 +45,8 @@ impl World {
     pub(super) fn double(&mut self) {
         self.mdm.double(self.groups.first);
         self.groups.doubled = true;
-        // Too short a moment for chance to hit: the lead of a half goes to another copy at once, and the primary of what was one
-        // group hears of neither. It reads on, as long as it has leases (S6).
+        // Force a race too narrow for random faults: the new PG gets another primary immediately, and the old primary
+        // learns of neither change. It keeps serving reads while its leases last (S6).
         for pg in self.mdm.pgs().into_iter().filter(|pg| self.groups.is_half(*pg)).collect::<Vec<_>>() {
             let config = self.mdm.config(pg).clone();
             let Some(primary) = config.primary.filter(|_| self.stormy && self.rng.percent(30)) else { continue };
@@ -59,7 +59,7 @@ impl World {
         }
     }
 
-    /// The device hears of it.
+    /// Performs the split on one device.
     pub(super) fn sort(&mut self, device: DeviceId) -> Result<(), String> {
         let groups = Groups { doubled: true, ..self.groups };
         for pg in self.nodes[&device].pgs.keys().copied().collect::<Vec<_>>() {
@@ -103,19 +103,19 @@ impl Node {
         }
     }
 
-    /// The store that has a group now: that of both halves, as long as this device has not heard.
+    /// Returns the store that holds `pg`: the parent PG's until this device has split.
     pub(super) fn store_of(&self, pg: PgId, groups: Groups) -> Option<&PgStore> {
         self.stores.get(&if self.doubled { pg } else { groups.whole(pg) })
     }
 
-    /// The store that has a chunk now.
+    /// Returns the store that holds `chunk`.
     pub(super) fn store_with(&self, chunk: ChunkId, groups: Groups) -> Option<&PgStore> {
         self.stores.get(&Groups { doubled: self.doubled, ..groups }.of(chunk))
     }
 }
 
 impl PgStore {
-    /// Everything that was asked for is durable by then.
+    /// Makes all pending changes durable, then splits off the chunks for which `goes` is true.
     fn split(&mut self, goes: impl Fn(ChunkId) -> bool) -> Self {
         self.flush_all();
         self.reserved.clear();

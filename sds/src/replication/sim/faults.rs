@@ -1,4 +1,4 @@
-//! What goes wrong, and when.
+//! Fault injection.
 
 use pflex_proto::ids::{DeviceId, PgId};
 
@@ -9,7 +9,7 @@ use super::rng::Rng;
 use super::store::Data;
 use super::world::{Happening, MS, World};
 
-/// One random fault, and the next one later.
+/// Injects one random fault and schedules the next.
 pub(super) fn strike(world: &mut World) {
     if !world.strikes() {
         return;
@@ -20,7 +20,7 @@ pub(super) fn strike(world: &mut World) {
     let pair = *world.rng.pick(&pairs);
     let now = world.now;
     if world.mdm.writeback && world.rng.percent(12) {
-        // Power fails everywhere, a little earlier here than there (S14).
+        // Power fails on all nodes, at slightly different times (S14).
         for device in devices {
             let (delay, down) = (world.rng.below(30 * MS), length(&mut world.rng, 20, 4500));
             world.crash_after(delay, device, down);
@@ -55,7 +55,7 @@ pub(super) fn strike(world: &mut World) {
             let until = now + length(&mut world.rng, 100, 6000);
             world.nodes.get_mut(&device).expect("known node").mdm_cut_until = until;
         }
-        // Alone: cut off from everybody, while its clients still reach it.
+        // Partition the node from its peers and the MDM, while clients can still reach it.
         83..88 => {
             let until = now + length(&mut world.rng, 1000, 8000);
             for pair in pairs.into_iter().filter(|(a, b)| *a == device || *b == device) {
@@ -74,7 +74,7 @@ pub(super) fn strike(world: &mut World) {
     world.next_fault_after(calm);
 }
 
-/// Some moments are too short for chance to hit: a primary dies half-way through making the copies equal (S1).
+/// Sometimes crashes a primary during reconciliation or resync, a window too narrow for random faults (S1).
 pub(super) fn aim_at_message(world: &mut World, sender: DeviceId, body: &Body<Data>) {
     let chance = match body {
         Body::Fix { .. } => 20,
@@ -87,7 +87,7 @@ pub(super) fn aim_at_message(world: &mut World, sender: DeviceId, body: &Body<Da
     }
 }
 
-/// A join commits, and the primary does not hear of it, nor from the joiner (S3).
+/// Sometimes partitions a primary from the MDM and the joiner while its join proposal commits (S3).
 pub(super) fn aim_at_proposal(world: &mut World, primary: DeviceId, proposal: &Proposal) {
     let ProposalReason::JoinerSynced(joiner) = proposal.reason else { return };
     if world.strikes() && world.rng.percent(20) {
@@ -101,7 +101,7 @@ pub(super) fn aim_at_proposal(world: &mut World, primary: DeviceId, proposal: &P
     }
 }
 
-/// Who takes over without the others dies soon after, while they are on their way back (S11).
+/// Sometimes crashes a new primary around its activation, while the other replicas are returning (S11).
 pub(super) fn aim_at_successor(world: &mut World, device: DeviceId, pg: PgId) {
     let config = world.mdm.config(pg);
     let alone = config.to_activate && config.primary == Some(device);
@@ -111,13 +111,13 @@ pub(super) fn aim_at_successor(world: &mut World, device: DeviceId, pg: PgId) {
     }
 }
 
-/// Of all magnitudes alike, milliseconds in, nanoseconds out.
+/// Returns a random duration in nanoseconds, biased toward short ones. The bounds are in milliseconds.
 fn length(rng: &mut Rng, low_ms: u64, high_ms: u64) -> u64 {
     let ceiling = rng.between(low_ms, high_ms);
     rng.between(low_ms, ceiling) * MS
 }
 
-/// Everything is whole again, or will be as soon as crashed members are back.
+/// Ends all faults. Crashed nodes restart as scheduled.
 pub(super) fn heal(world: &mut World) {
     world.stormy = false;
     world.network.heal();
@@ -125,13 +125,13 @@ pub(super) fn heal(world: &mut World) {
     let now = world.now;
     for node in world.nodes.values_mut() {
         (node.slow_until, node.mdm_cut_until, node.full) = (0, 0, false);
-        // A pause under way ends by its own.
+        // A running pause ends by itself.
         debug_assert!(node.paused_until < now + 10_000 * MS);
     }
 }
 
 impl World {
-    /// Whether chance makes things go wrong.
+    /// Returns whether random faults are enabled.
     fn strikes(&self) -> bool {
         self.stormy && !self.spared
     }
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// A device does not answer. That proves nothing (S8), unless the bug is planted that takes it for a proof.
+    /// Marks a device unresponsive. That is no proof of death (S8) unless `Bug::SilenceIsProof` is injected.
     pub(super) fn fall_silent(&mut self, device: DeviceId, within: u64) {
         if self.planted.is(Bug::SilenceIsProof) {
             self.prove_dead(device, within);

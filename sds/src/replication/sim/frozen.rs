@@ -1,5 +1,5 @@
-//! A device freezes under load: its connections stay, and it answers nothing. Once it is lost nobody waits for it any more,
-//! however long it stays so; also if it had just come back and copies on it were being filled, or proposed.
+//! A device freezes under load: its connections stay open, but it answers nothing. Once it is declared lost, no request
+//! may wait for it, even if it had just returned and was being resynced or proposed as in sync.
 
 use super::{
     faults,
@@ -8,24 +8,24 @@ use super::{
 };
 use crate::replication::planted::Bug;
 
-/// By then it is lost, what it held leases for has lapsed, and others have taken over, however late they heard of it.
+/// By this time the device is declared lost, its leases have expired, and new primaries have taken over.
 const TAKEN_OVER: u64 = 10_000 * MS;
-/// It stays frozen for so long after that.
+/// How long the device stays frozen after the takeover.
 const WATCHED: u64 = 15_000 * MS;
-/// No request waits longer meanwhile. Messages get lost in this network, and are sent again.
+/// Maximum request latency after the takeover. Allows for lost and resent messages.
 const PATIENCE: u64 = 3_000 * MS;
 
-/// Operations that finished while it was frozen, and how many copies were being filled on it when it froze.
+/// Returns the operations completed during the freeze, and the device's resyncs in progress when it froze.
 pub(super) fn run_with_a_frozen_device(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let mut world = World::new(seed, bug, seed.is_multiple_of(4));
     (world.spared, world.decays) = (true, false);
-    // Of its own, so that the moment changes no other chance.
+    // A separate generator, so that these draws do not change any others.
     let mut moments = Rng::new(seed ^ 0xf0_5e11);
     calm(&mut world, 3_000)?;
     let devices: Vec<_> = world.nodes.keys().copied().collect();
     let device = *moments.pick(&devices);
     if !seed.is_multiple_of(3) {
-        // It was away before, and is on its way back.
+        // The device first has an outage, so that it freezes while rejoining.
         world.pause(device, moments.between(3_500, 9_000) * MS);
         let back = world.nodes[&device].paused_until;
         world.run(back, |_| false)?;

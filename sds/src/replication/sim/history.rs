@@ -1,8 +1,8 @@
-//! What clients saw, and whether one register per block could have shown it.
+//! The history of client operations, checked for linearizability with one register per block.
 //!
 //! Every written value is unique, so linearizability of a register is decidable in polynomial time (Gibbons and Korach,
-//! "Testing Shared Memories", 1997, section 5): each value with its write and reads is a zone from the earliest end to
-//! the latest start of them. No two forward zones may overlap, no backward zone may lie inside a forward one.
+//! "Testing Shared Memories", 1997, section 5). A value's write and reads form a zone from their earliest end to their
+//! latest start. No two forward zones may overlap, and no backward zone may lie inside a forward one.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use pflex_proto::ids::{ChunkId, Version};
 /// A block of a volume.
 pub(super) type Register = (ChunkId, usize);
 
-/// A moment; every call and return has its own.
+/// A logical timestamp, unique to each call and return.
 pub(super) type Moment = u64;
 
 #[derive(Clone, Copy)]
@@ -22,14 +22,14 @@ struct Zone {
     earliest_read_end: Moment,
     acked: bool,
     read: bool,
-    /// Its place among the writes of its chunk, as it was answered.
+    /// The version with which the write was acknowledged.
     version: Option<Version>,
-    /// A FLUSH or FUA promised that it, or what came after it, survives (S14).
+    /// A FLUSH or FUA guaranteed that this value, or a later one, survives (S14).
     flushed: bool,
 }
 
 impl Zone {
-    /// As if it had been asked for, and nothing been seen of it yet.
+    /// Returns the zone of a write that was issued at `at` and is neither acknowledged nor read.
     const fn asked(at: Moment) -> Self {
         Self {
             written_from: at,
@@ -44,11 +44,11 @@ impl Zone {
     }
 }
 
-/// See the module.
+/// The observed writes and reads of every block.
 #[derive(Default)]
 pub(super) struct History {
     zones: BTreeMap<Register, BTreeMap<u64, Zone>>,
-    /// Values that no loss of memory can bring back, and since when: something later was flushed (S14).
+    /// Values that must never reappear because a later one was flushed, and since when (S14).
     gone: BTreeMap<(Register, u64), Moment>,
 }
 
@@ -63,7 +63,7 @@ impl History {
         zone.earliest_end = zone.earliest_end.min(at);
     }
 
-    /// Where the write stands in its chunk's order.
+    /// Records the version with which a write was acknowledged.
     pub(super) fn write_placed(&mut self, register: Register, value: u64, version: Version) {
         if let Some(zone) = self.zones.entry(register).or_default().get_mut(&value) {
             zone.version = Some(version);
@@ -74,15 +74,15 @@ impl History {
         self.zones.get(&register)?.get(&value)?.version
     }
 
-    /// S14: it survives every loss of memory from now on, unless something later does.
+    /// Records that this value, or a later one, must survive any loss of memory (S14).
     pub(super) fn flushed(&mut self, register: Register, value: u64) {
         if let Some(zone) = self.zones.entry(register).or_default().get_mut(&value) {
             zone.flushed = true;
         }
     }
 
-    /// S14: no copy of these chunks kept its memory. What was not flushed may be there or not, as if it had not been answered
-    /// yet; what was flushed hides all that came before it, for ever.
+    /// Records that every replica of these chunks lost its memory (S14). Unflushed writes count as unacknowledged and
+    /// may or may not survive. A flushed write permanently supersedes all earlier ones.
     pub(super) fn lose_unflushed(&mut self, at: Moment, chunk: impl Fn(ChunkId) -> bool) {
         for (register, values) in self.zones.iter_mut().filter(|((of, _), _)| chunk(*of)) {
             let floor = values.values().filter(|zone| zone.flushed).filter_map(|zone| zone.version).max();
@@ -104,7 +104,7 @@ impl History {
         }
     }
 
-    /// Zero is what every block held before the beginning.
+    /// Records a read. Every block initially holds zero.
     pub(super) fn read(
         &mut self,
         register: Register,
@@ -113,7 +113,7 @@ impl History {
         returned: Moment,
     ) -> Result<(), String> {
         if let Some(gone) = self.gone.get(&(register, value)) {
-            // It was read before, and the answer was on its way.
+            // The read began before the loss, and its reply was in flight.
             if called < *gone {
                 return Ok(());
             }
@@ -142,8 +142,8 @@ impl History {
         Ok(())
     }
 
-    /// S12: what was acknowledged for these chunks may be lost. From here on any value that was ever asked for may be
-    /// what there is, as if no write had been answered and nothing been read.
+    /// Records that a forced promotion may have lost acknowledged writes to these chunks (S12). Any value ever written
+    /// may be current, as if none had been acknowledged or read.
     pub(super) fn lose(&mut self, chunk: impl Fn(ChunkId) -> bool) {
         for (_, values) in self.zones.iter_mut().filter(|((of, _), _)| chunk(*of)) {
             values.remove(&0);

@@ -1,7 +1,7 @@
-//! What a model copy has of a place with layers, and how it merges them (L10, L11).
+//! The model store's chunk stacks and their layer merges (L10, L11).
 //!
-//! A layer says a value or nothing of each block. Layer 0 is [`Chunk::blocks`], where 0 is nothing; so places of other worlds stay as
-//! they are.
+//! For each block, a layer has a value or nothing. Layer 0 is [`Chunk::blocks`], where 0 means nothing, so simulations
+//! without layers are unaffected.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::replication::{BlockRun, ChunkImage, Extent, Fill, LayerBlock, LayerSu
 
 use super::store::{BLOCK, BLOCKS, Chunk, Data, Image, PgStore};
 
-/// By layer; one without a value is not there.
+/// The blocks of each layer. Layers without any value are omitted.
 pub(super) type Layers = BTreeMap<LayerId, [Option<u64>; BLOCKS]>;
 
 fn merge(layers: &mut Layers, step: Merge) {
@@ -56,7 +56,7 @@ impl Chunk {
         }
     }
 
-    /// What a volume with this view reads.
+    /// Returns the blocks that a volume with this view reads.
     pub(super) fn seen(&self, view: &View, index: ChunkIndex) -> [u64; BLOCKS] {
         let mut seen = [0; BLOCKS];
         for (layer, blocks) in self.all() {
@@ -68,14 +68,14 @@ impl Chunk {
         seen
     }
 
-    /// What its living layers have, whatever was merged so far: the same on equal copies.
+    /// Returns the content of each live layer, which is the same on equal replicas however far they have merged.
     pub(super) fn living(&self, tree: &Tree, index: ChunkIndex) -> Layers {
         let mut all = self.all();
         merge_all(&mut all, tree, index);
         all.into_iter().filter_map(|(layer, blocks)| Some((living_of(tree, layer)?, blocks))).collect()
     }
 
-    /// Merges what counts as one. Whether there was anything.
+    /// Performs all merges that `tree` allows. Returns whether anything changed.
     pub(super) fn merge(&mut self, tree: &Tree, index: ChunkIndex) -> bool {
         let before = self.all();
         let mut all = before.clone();
@@ -85,19 +85,19 @@ impl Chunk {
         merges
     }
 
-    /// Whether a layer has all these blocks, so that they need no room.
+    /// Returns whether `layer` has all these blocks, so that writing them needs no reservation.
     pub(super) fn has_room(&self, layer: LayerId, extent: Extent) -> bool {
         let blocks = self.above.get(&layer).copied().unwrap_or_default();
         blocks_of(extent).all(|block| blocks[block].is_some())
     }
 }
 
-/// The place of a layer's chunk.
+/// Returns the chunk stack that `chunk` belongs to.
 pub(super) const fn place_of(chunk: ChunkId) -> ChunkId {
     ChunkId { layer: LayerId(0), ..chunk }
 }
 
-/// The living layer that this one counts as; none: it is of nobody.
+/// Returns the live layer that `layer` merges into; `None` if it is unreferenced.
 fn living_of(tree: &Tree, layer: LayerId) -> Option<LayerId> {
     match tree.counts(layer) {
         Counts::As(living) => Some(living),
@@ -112,7 +112,7 @@ pub(super) fn blocks_of(extent: Extent) -> std::ops::Range<usize> {
 }
 
 impl Image {
-    /// L11: by the tree that the image was made with.
+    /// Applies a delta using the tree that it was made with (L11).
     pub(super) fn put_layers(&mut self, id: ChunkId, image: &ChunkImage<Data>, tree: &Tree) {
         let (chunk, bad) = (self.chunks.entry(id).or_default(), &mut self.bad);
         let present: Vec<LayerId> = chunk.all().into_keys().collect();
@@ -135,7 +135,7 @@ impl Image {
     }
 }
 
-/// Blocks that cannot be read, each of the layer that has it. Values are unique, so a block is known by its value wherever it went.
+/// Unreadable blocks, tracked per layer. Values are unique, so a block can be followed through merges by its value.
 impl Image {
     fn bad_of(&self, id: ChunkId) -> Vec<(LayerId, usize, u64)> {
         let Some(all) = self.chunks.get(&id).map(Chunk::all) else { return Vec::new() };
@@ -143,7 +143,7 @@ impl Image {
         of.filter_map(|(chunk, block)| Some((chunk.layer, *block, all.get(&chunk.layer)?[*block]?))).collect()
     }
 
-    /// What cannot be read moves with what is merged.
+    /// Merges a chunk stack's layers; bad blocks move along. Returns whether anything changed.
     pub(super) fn merge(&mut self, id: ChunkId, tree: &Tree) -> bool {
         let bad = self.bad_of(id);
         let Some(chunk) = self.chunks.get_mut(&id) else { return false };
@@ -157,7 +157,7 @@ impl Image {
         merges
     }
 
-    /// S13: only the bytes that were lost, where they were.
+    /// Repairs a bad block only if the layer, position and data match what was lost (S13).
     pub(super) fn repair(&mut self, id: ChunkId, of: &Living, extent: Extent, data: &Data) {
         let (Some(tree), Some(block)) = (&of.tree, blocks_of(extent).next()) else { return };
         let bad = self.bad_of(id).into_iter();
@@ -171,7 +171,7 @@ impl Image {
 }
 
 impl PgStore {
-    /// What cannot be read of living layers.
+    /// Returns the unreadable blocks of the live layers.
     pub(super) fn bad_layers(&self, chunk: ChunkId, tree: &Tree) -> Vec<LayerBlock> {
         let living = self.living(chunk, tree);
         let bad = self.applied.bad_of(chunk).into_iter().filter_map(|(layer, block, value)| {
@@ -182,14 +182,14 @@ impl PgStore {
         bad.collect()
     }
 
-    /// Whether a volume that sees these values of a place would read one that cannot be read.
+    /// Returns whether a volume that sees the values `seen` would hit a bad block in `extent`.
     pub(super) fn sees_bad(&self, chunk: ChunkId, seen: &[u64; BLOCKS], extent: Extent) -> bool {
         let is_seen =
             |(_, block, value): &(LayerId, usize, u64)| blocks_of(extent).contains(block) && seen[*block] == *value;
         self.applied.bad_of(chunk).iter().any(is_seen)
     }
 
-    /// The disk loses a block of a living layer.
+    /// Corrupts a block of a live layer.
     pub(super) fn spoil_layer(&mut self, chunk: ChunkId, tree: &Tree, at: LayerBlock) {
         let block = usize::from(at.block);
         let value = self.living(chunk, tree).get(&at.layer).and_then(|blocks| blocks[block]);
@@ -200,7 +200,7 @@ impl PgStore {
         }
     }
 
-    /// The living layers that have a block.
+    /// Returns the live layers that have `block`.
     pub(super) fn layers_with(&self, chunk: ChunkId, tree: &Tree, block: usize) -> Vec<LayerId> {
         self.living(chunk, tree)
             .into_iter()
@@ -227,7 +227,7 @@ impl PgStore {
         self.living(chunk, tree).into_iter().map(of).collect()
     }
 
-    /// As much as one message has: the values of a chunk without layers. `top_first`: in whatever order.
+    /// Returns a delta of at most `BLOCKS` values, the limit of one message. `top_first` reverses the layer order.
     pub(super) fn layered_difference(
         &self,
         chunk: ChunkId,
@@ -269,7 +269,7 @@ impl PgStore {
         Some(ChunkImage { version, tree: Some(std::sync::Arc::clone(tree)), runs, more })
     }
 
-    /// What a living layer has in a block.
+    /// Reads blocks of one live layer; `None` if any is absent or bad.
     pub(super) fn read_living(&self, chunk: ChunkId, of: &Living, extent: Extent) -> Option<Data> {
         let tree = of.tree.as_ref().expect("a place with layers");
         let blocks = self.living(chunk, tree).remove(&of.layer)?;
@@ -281,7 +281,7 @@ impl PgStore {
     }
 }
 
-/// By living layers, if there is a tree.
+/// Returns a chunk's checksums, per live layer if there is a tree.
 pub(super) fn sums(store: &PgStore, chunk: ChunkId, tree: Option<std::sync::Arc<Tree>>) -> Sums {
     match tree {
         None => Sums::Plain(store.sums(chunk)),

@@ -1,4 +1,4 @@
-//! Load: what clients call, how it reaches a primary, and what they make of the answers.
+//! The client workload: issuing operations, routing them to a primary, and checking the replies.
 
 use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, Epoch, LayerId, OperationId, PgId, VtreeId};
 
@@ -13,7 +13,7 @@ use super::world::{Happening, Item, MS, World};
 
 pub(super) const CHUNKS_PER_PG: u64 = 3;
 
-/// A client's request on its way.
+/// A client request in transit.
 #[derive(Clone, Debug)]
 pub(super) struct ToServe {
     client: usize,
@@ -45,7 +45,7 @@ impl World {
         self.begin(client, (volume, chunk), block, blocks, reads || frozen);
     }
 
-    /// The groups that there were first: chunks are named after them.
+    /// Returns the PGs from before the split, from which chunk ids are derived.
     fn wholes(&self) -> Vec<PgId> {
         self.mdm.pgs().into_iter().filter(|pg| !self.groups.is_half(*pg)).collect()
     }
@@ -82,8 +82,8 @@ impl World {
         self.resend(client, pending, 0);
     }
 
-    /// S14: as an SDC does: with the id that the writes since the last FLUSH were acknowledged with, and if there are none
-    /// with the one it was told.
+    /// Issues a FLUSH as an SDC does (S14): with the volatility id of the unflushed writes, or the current id if there
+    /// are none.
     fn begin_flush(&mut self, client: usize, pg: PgId) {
         self.next += 1;
         let called = self.next;
@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    /// What the MDM says of memory that is gone (S14).
+    /// Updates the history for the PGs in which, according to the MDM, all replicas lost their memory (S14).
     pub(super) fn memory_lost(&mut self) -> Result<(), String> {
         for pg in std::mem::take(&mut self.mdm.forgotten) {
             self.check_history()?;
@@ -130,19 +130,19 @@ impl World {
         }
     }
 
-    /// A write that would create a chunk, and is discarded while the copies are asked for space (S4, S9).
+    /// Issues writes that would create a chunk and cancels them during their space reservation (S4, S9).
     pub(super) fn write_and_discard(&mut self) -> Result<(), String> {
         for chunk in self.wholes().into_iter().map(|pg| chunk(pg, CHUNKS_PER_PG)) {
             let pg = self.groups.of(chunk);
             let config = self.mdm.config(pg).clone();
-            // One that was named a moment ago may not have heard of the group.
+            // A newly appointed primary may not know the PG yet.
             let Some(device) = config.primary.filter(|device| self.nodes[device].pgs.contains_key(&pg)) else {
                 continue;
             };
             self.next += 1;
             let (request, client) = (RequestId(self.next), 0);
             let operation = self.clients[client].next_operation();
-            // Nobody waits for the answer.
+            // No client waits for this reply.
             self.requests.insert((device, request), (client, u64::MAX, chunk));
             let write = ClientWrite {
                 request,
@@ -166,14 +166,14 @@ impl World {
         Ok(())
     }
 
-    /// S12: an operator promotes a copy of each group that has no in-sync one, and accepts what is lost by it. Returns
-    /// how many groups, and how many chunks of theirs were half copied.
+    /// Force-promotes a replica of each PG that has no live in-sync one, accepting the data loss (S12). Returns the
+    /// number of PGs promoted and of partly copied chunks in them.
     pub(super) fn force_promotions(&mut self) -> Result<(u64, u64), String> {
-        // What was seen before must have been right.
+        // Check the history before the loss relaxes it.
         self.check_history()?;
         let (mut promoted, mut halves) = (0, 0);
         for pg in self.mdm.pgs() {
-            // Old copies that live on answer nobody by then: tokens, which are no part of this model, have expired.
+            // Skip live old replicas: in reality their tokens would have expired, but tokens are not modelled.
             if self.mdm.complete(pg).iter().any(|member| self.nodes[&member.device].up) {
                 continue;
             }
@@ -188,8 +188,8 @@ impl World {
         Ok((promoted, halves))
     }
 
-    /// A copy that was being filled may have the data of a write and not its operation id: sent again, it is executed a
-    /// second time. That much of S7 is lost with the rest, so whoever waits for an answer waits no longer.
+    /// Abandons a PG's pending writes and FLUSHes. A partly resynced replica may have a write's data without its
+    /// operation id, so a resend would run twice: a forced promotion also gives up that part of S7.
     fn give_up_writes(&mut self, pg: PgId) {
         for client in 0..self.clients.len() {
             let pending = &mut self.clients[client].pending;
@@ -212,7 +212,7 @@ impl World {
         let body = body.clone();
         let low_water = self.clients[client].low_water();
         let config: CoreConfig = self.mdm.config(body.pg).clone();
-        // Mostly the primary; now and then somebody who was it.
+        // Usually send to the primary, and sometimes to a random replica, such as a former primary.
         let replicas = self.mdm.replicas(body.pg).to_vec();
         let to = match config.primary {
             Some(primary) if self.rng.percent(95) => primary,
@@ -241,7 +241,7 @@ impl World {
         let ToServe { client, pending, epoch, body, low_water } = request;
         let (pg, chunk, extent) = (body.pg, body.chunk, body.extent());
         let node = &self.nodes[&device];
-        // Who is ahead of the other refuses it before any core sees it.
+        // If client and device disagree about the split, the request never reaches a state machine.
         let groups = Groups { doubled: node.doubled, ..self.groups };
         if groups.of(chunk) != pg && !matches!(body.action, Action::Flush(..)) {
             return Ok(());
@@ -296,8 +296,9 @@ impl World {
         if let (Outcome::Flushed { .. }, Some(Action::Flush(named, _))) = (&outcome, asked.map(|asked| &asked.action))
             && self.nodes[&device].pgs[&pg].config().is_none_or(|config| config.volatility != *named)
         {
-            // Not the MDM's present id: an epoch that is over may answer. What it covers was ordered in that epoch or before
-            // and is on the disks of all its members, so whatever they lost since, it was not that.
+            // Compare with the replica's id, not the MDM's: a past epoch may still reply. The writes that it covers
+            // were ordered no later than that epoch and are durable on all its members, so later losses do not affect
+            // them.
             return Err(format!("S14: pg {pg}: a flush of {named} succeeds, and that memory is gone"));
         }
         if !self.stormy || !self.rng.percent(3) {
@@ -337,7 +338,7 @@ impl World {
             }
             (Outcome::Flushed { .. }, Action::Flush(_, covered)) => {
                 if let Some(dirty) = self.clients[client].dirty.get_mut(&body.pg) {
-                    // What was acknowledged since the call stays.
+                    // Writes acknowledged after the FLUSH was issued stay dirty.
                     let is_covered = |of: &ChunkId, version| {
                         let place = ChunkId { layer: LayerId(0), ..*of };
                         covered.get(&place).is_some_and(|to| version <= *to)
@@ -368,7 +369,7 @@ impl World {
                         body.pg
                     ));
                 }
-                // The application knows.
+                // The application has been told of the loss.
                 self.clients[client].dirty.remove(&body.pg);
             }
             (Outcome::Refused(_), _) => {

@@ -1,8 +1,8 @@
 //! A model of the MDM as one atomic service: configurations by compare-and-set, liveness, incarnations.
 //!
-//! Its rules are those of the real one, under the same names (`state::apply::pg`, `state::activation`, `state::moving`); what a
-//! model may leave out are pools, maintenance, recoveries and proofs of death. A rule that differs here hides faults, and
-//! finds some that are none.
+//! It follows the real MDM's rules under the same names (`state::apply::pg`, `state::activation`, `state::moving`), but
+//! omits pools, maintenance, recovery and proof of death. A rule that differs here hides real bugs and reports false
+//! ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,28 +11,28 @@ use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId, SdsId, Volati
 use crate::replication::planted::{Bug, Planted};
 use crate::replication::{CoreConfig, Proposal, ProposalReason};
 
-/// Without a sign of life for this long (nanoseconds) a device is lost.
+/// A device is declared lost after this many nanoseconds without a heartbeat.
 const LOST_AFTER_NS: u64 = 3_000_000_000;
 
 #[derive(Clone)]
 struct Placement {
     homes: Homes,
     config: CoreConfig,
-    /// As in the MDM: who has everything until the configuration is activated; empty: it is (S11).
+    /// The replicas that have every acknowledged write until the configuration is activated; then empty (S11).
     holders: Vec<Member>,
-    /// In-sync copies and holders that restarted while others of the group may still have their memory (S14).
+    /// In-sync replicas and holders that restarted while others in the PG may still have their memory (S14).
     forgot: BTreeSet<DeviceId>,
 }
 
-/// The places of a group's copies.
+/// The devices assigned to hold a PG's replicas.
 #[derive(Clone, PartialEq, Eq)]
 struct Homes {
-    /// One more than copies while one moves to the last of them.
+    /// During a move there is one extra entry, the last, which is the target.
     replicas: Vec<DeviceId>,
     leaving: Option<DeviceId>,
 }
 
-/// A device that was opened again.
+/// A device restart, with the old and new incarnations.
 #[derive(Clone, Copy)]
 struct Restart {
     device: DeviceId,
@@ -46,21 +46,21 @@ impl Restart {
     }
 }
 
-/// See the module.
+/// The model MDM's state.
 #[derive(Default)]
 pub(super) struct Mdm {
     pgs: BTreeMap<PgId, Placement>,
-    /// Registered incarnation and last sign of life.
+    /// Each device's registered incarnation and last heartbeat.
     devices: BTreeMap<DeviceId, (Incarnation, u64)>,
     lost: BTreeSet<DeviceId>,
-    /// The pool acknowledges what is in memory (S14).
+    /// The pool acknowledges writes from memory (S14).
     pub(super) writeback: bool,
     planted: Planted,
-    /// Groups that lost their memory, to be told to the history.
+    /// PGs whose replicas all lost their memory, not yet recorded in the history.
     pub(super) forgotten: Vec<PgId>,
-    /// Moves that came to their end.
+    /// The number of completed replica moves.
     pub(super) arrived: u64,
-    /// Copies that left because their files were older (S26).
+    /// The number of replicas removed because they restarted from older files (S26).
     pub(super) excluded: u64,
 }
 
@@ -86,13 +86,13 @@ impl Mdm {
             forced: false,
             to_activate: false,
         };
-        // Only who has registered is given a place.
+        // Only registered devices get replicas.
         self.devices.extend(replicas.iter().map(|device| (*device, (incarnation, 0))));
         let homes = Homes { replicas, leaving: None };
         self.pgs.insert(pg, Placement { homes, config, holders: Vec::new(), forgot: BTreeSet::new() });
     }
 
-    /// Each group becomes two, `apart` from one another, that begin a new epoch with the same members.
+    /// Splits each PG into two whose indexes differ by `apart`. Both start a new epoch with the same members.
     pub(super) fn double(&mut self, apart: u32) {
         for pg in self.pgs() {
             let placement = self.pgs.get_mut(&pg).expect("just seen");
@@ -119,12 +119,12 @@ impl Mdm {
         self.pgs[&pg].homes.leaving
     }
 
-    /// This life of a device has registered.
+    /// Returns whether this incarnation is the registered one.
     pub(super) fn knows(&self, member: Member) -> bool {
         self.devices.get(&member.device).is_some_and(|(incarnation, _)| *incarnation == member.incarnation)
     }
 
-    /// A living copy of a whole group gets another place.
+    /// Starts moving a replica of a healthy PG. Returns `false` if that is not possible.
     pub(super) fn begin_move(&mut self, pg: PgId, from: DeviceId, to: DeviceId) -> bool {
         let Placement { config, homes, .. } = &self.pgs[&pg];
         let whole = homes.leaving.is_none() && config.in_sync.len() == homes.replicas.len();
@@ -138,7 +138,7 @@ impl Mdm {
         true
     }
 
-    /// A copy that is lost and has nothing that others lack gets another place.
+    /// Reassigns a lost replica that has no unique data to `to`. Returns `false` if that is not possible.
     pub(super) fn move_lost(&mut self, pg: PgId, to: DeviceId) -> bool {
         let Placement { config, homes, .. } = &self.pgs[&pg];
         let lost = |device: &DeviceId| self.lost.contains(device) && !self.counts(pg, *device);
@@ -160,7 +160,7 @@ impl Mdm {
         self.open_epoch_on(pg, homes, config.in_sync, config.primary);
     }
 
-    /// If it can: another copy that is in sync leads.
+    /// Makes `to` the primary if it is a live in-sync replica.
     pub(super) fn move_lead(&mut self, pg: PgId, to: DeviceId) {
         let Placement { config, homes, .. } = &self.pgs[&pg];
         let may = config.in_sync.iter().any(|member| member.device == to && self.is_alive(*member));
@@ -170,7 +170,7 @@ impl Mdm {
         }
     }
 
-    /// S11: as long as a lost newcomer might yet have been chosen, it kept its place.
+    /// Cancels a move to a lost target. The target stayed assigned while it could still be made primary (S11).
     fn call_off_to_lost(&mut self, pg: PgId) {
         let placement = &self.pgs[&pg];
         if placement.newcomer().is_some_and(|newcomer| self.lost.contains(&newcomer)) {
@@ -203,7 +203,7 @@ impl Mdm {
         self.pgs.values().all(all)
     }
 
-    /// A device was opened: a new life.
+    /// Registers a new incarnation of a device.
     pub(super) fn register(&mut self, now: u64, device: DeviceId, incarnation: Incarnation) {
         let before = self.devices.get(&device).map(|known| known.0);
         if before >= Some(incarnation) {
@@ -223,7 +223,7 @@ impl Mdm {
         }
     }
 
-    /// Devices that are silent for too long are lost.
+    /// Declares devices lost whose heartbeats have timed out.
     pub(super) fn judge(&mut self, now: u64) {
         let silent = |known: &(Incarnation, u64)| now.saturating_sub(known.1) > LOST_AFTER_NS;
         let newly: Vec<DeviceId> = self.devices.iter().filter(|(_, known)| silent(known)).map(|(d, _)| *d).collect();
@@ -233,7 +233,7 @@ impl Mdm {
         }
     }
 
-    /// Every group with a copy on one of these follows what is alive now.
+    /// Updates every PG with a replica on a `touched` device to match current liveness.
     fn settle(&mut self, touched: &BTreeSet<DeviceId>, restart: Option<Restart>) {
         for pg in self.pgs() {
             let complete = self.complete(pg).iter().map(|member| member.device);
@@ -257,7 +257,7 @@ impl Mdm {
         let placement = &self.pgs[&pg];
         let goes_on = self.who_goes_on(placement, &in_sync, &forgot);
         let primary = self.leader(placement.config.primary, &goes_on, placement.config.epoch);
-        // S14: nobody is left who knows what was acknowledged and not flushed.
+        // S14: no replica remains that has the acknowledged but unflushed writes.
         let lost = !goes_on.is_empty() && goes_on.iter().all(|member| forgot.contains(&member.device));
         if !goes_on.is_empty() {
             in_sync = goes_on;
@@ -265,14 +265,14 @@ impl Mdm {
         let is_there = placement.newcomer().is_none_or(|newcomer| !self.lost.contains(&newcomer));
         let homes = if primary.is_some() && is_there { placement.homes.clone() } else { placement.called_off() };
         self.open_epoch_on(pg, homes, in_sync, primary);
-        // One that restarted and left has everything but memory.
+        // A holder that restarted and left still has all durable writes.
         self.pgs.get_mut(&pg).expect("known group").holders.iter_mut().for_each(follow);
         if lost {
             self.forgotten.push(pg);
         }
     }
 
-    /// The primary stays if it may; who of the others leads is as good as chance.
+    /// Keeps the primary if it is alive and in sync; otherwise picks an arbitrary live member.
     fn leader(&self, primary: Option<DeviceId>, in_sync: &[Member], epoch: Epoch) -> Option<DeviceId> {
         let alive: Vec<DeviceId> =
             in_sync.iter().filter(|member| self.is_alive(**member)).map(|member| member.device).collect();
@@ -280,7 +280,7 @@ impl Mdm {
         stays.or_else(|| alive.get(epoch.0 as usize % alive.len().max(1)).copied())
     }
 
-    /// The live copies that go on as the in-sync ones; none: nobody may (S2, S11, S14).
+    /// Returns the live replicas that form the next in-sync set; empty if none may serve (S2, S11, S14).
     fn who_goes_on(&self, placement: &Placement, in_sync: &[Member], forgot: &BTreeSet<DeviceId>) -> Vec<Member> {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| self.is_alive(*member)).collect()
@@ -307,7 +307,7 @@ impl Mdm {
         forgot.clone()
     }
 
-    /// A primary's proposal: compare-and-set. False: it can never commit.
+    /// Applies a primary's proposal by compare-and-set. Returns `false` if it can never commit.
     pub(super) fn propose(&mut self, proposal: &Proposal, from: Member) -> bool {
         let (pg, config) = (proposal.pg, self.config(proposal.pg).clone());
         let current = config.epoch == proposal.expected_epoch && config.primary_member() == Some(from);
@@ -335,7 +335,7 @@ impl Mdm {
         let placement = &self.pgs[&pg];
         let new = |member: &&Member| !config.in_sync.contains(member);
         let takes_in = proposal.in_sync.iter().any(|member| new(&member));
-        // S11: only who answers fills a joiner, and it counts only in the life that was synced (S2).
+        // S11: only an activated primary adds a joiner, and only in the incarnation that was resynced (S2).
         let may_come = |member: &Member| placement.holders.is_empty() && self.is_alive(*member);
         if !proposal.in_sync.iter().filter(new).all(may_come) {
             return false;
@@ -347,16 +347,16 @@ impl Mdm {
         self.open_epoch_on(pg, homes, in_sync, Some(primary));
         let placement = self.pgs.get_mut(&pg).expect("known group");
         if swaps {
-            // As many copies as before: its primary answers already (S11).
+            // The in-sync set did not shrink and its primary is already serving, so activation is implied (S11).
             placement.activate();
         }
-        // It serves, so it has one state.
+        // The primary is serving, so the forced promotion is complete.
         placement.config.forced = false;
         self.arrived += u64::from(arrived);
         true
     }
 
-    /// With the last of its copies the one leaves that was to move, and if it led, another one does.
+    /// Completes a move once the target is in sync: removes the source, and replaces it as primary if necessary.
     fn after_arrival(
         &self,
         placement: &Placement,
@@ -373,7 +373,7 @@ impl Mdm {
         (placement.homes.clone(), in_sync, primary)
     }
 
-    /// S26: a copy that lacks committed writes leaves, and is no holder. False: nobody else has them.
+    /// Removes a replica that lacks committed writes, also as a holder (S26). Returns `false` if it is the only one.
     fn exclude(&mut self, pg: PgId, device: DeviceId) -> bool {
         let placement = self.pgs.get_mut(&pg).expect("known group");
         let without = |members: &[Member]| -> Vec<Member> {
@@ -406,12 +406,12 @@ impl Mdm {
         self.complete(pg).iter().any(|member| member.device == device)
     }
 
-    /// Who has everything that was acknowledged.
+    /// Returns the replicas that have every acknowledged write.
     pub(super) fn complete(&self, pg: PgId) -> &[Member] {
         self.pgs[&pg].complete()
     }
 
-    /// S12: an operator promotes a copy that is not in sync, as no in-sync one is alive. The one that it makes primary.
+    /// Force-promotes an out-of-sync replica if no in-sync one is alive (S12). Returns the new primary.
     pub(super) fn force(&mut self, pg: PgId) -> Option<DeviceId> {
         if self.config(pg).in_sync.iter().any(|member| self.is_alive(*member)) {
             return None;
@@ -425,7 +425,7 @@ impl Mdm {
         Some(chosen.device)
     }
 
-    /// The next epoch of a group, if anything of it differs from the present one.
+    /// Starts a PG's next epoch, unless the configuration is unchanged.
     fn open_epoch_on(&mut self, pg: PgId, homes: Homes, in_sync: Vec<Member>, primary: Option<DeviceId>) {
         let keeps_id = self.planted.is(Bug::KeepVolatility);
         let placement = self.pgs.get_mut(&pg).expect("known group");
@@ -433,7 +433,7 @@ impl Mdm {
         if placement.homes == homes && config.in_sync == in_sync && config.primary == primary {
             return;
         }
-        // S14: no member of the old epoch is in the new one with its memory.
+        // S14: change the volatility id if no member carries its memory into the new epoch.
         let kept = |member: &Member| config.in_sync.contains(member) && !forgot.contains(&member.device);
         if !in_sync.iter().any(kept) && !keeps_id {
             config.volatility = config.volatility.next();
@@ -456,14 +456,14 @@ impl Placement {
         self.homes.leaving.and(self.homes.replicas.last().copied())
     }
 
-    /// Without its move; one whose newcomer has everything goes on.
+    /// Returns the assignment with any move cancelled, unless its target already has every write.
     fn called_off(&self) -> Homes {
         let counts = |device| self.complete().iter().any(|member| member.device == device);
         let Some(newcomer) = self.newcomer().filter(|newcomer| !counts(*newcomer)) else { return self.homes.clone() };
         self.homes.without(newcomer)
     }
 
-    /// After its move, if these copies in sync let the old one go.
+    /// Returns the assignment after the move, if this in-sync set allows removing the source.
     fn arrived(&self, in_sync: &[Member]) -> Option<Homes> {
         let (leaving, newcomer) = (self.homes.leaving?, self.newcomer()?);
         let others = in_sync.iter().filter(|member| member.device != leaving).count();
@@ -471,7 +471,7 @@ impl Placement {
         (has && others + 1 >= self.homes.replicas.len()).then(|| self.homes.without(leaving))
     }
 
-    /// S11: whoever had everything is remembered until the group is answered for without them.
+    /// Remembers the replicas that had every write, until a configuration without them is activated (S11).
     fn carry_holders(&mut self, before: Vec<Member>) {
         if self.holders.is_empty() {
             self.holders = before;
@@ -489,14 +489,14 @@ impl Placement {
         self.config.to_activate = !self.holders.is_empty();
     }
 
-    /// The configuration is activated, or chosen for good.
+    /// Marks the configuration activated.
     fn activate(&mut self) {
         self.holders.clear();
         self.config.to_activate = false;
         self.drop_forgetful();
     }
 
-    /// S14: who serves has the memory that counts from now on; and only of copies that count it matters what they forgot.
+    /// Prunes `forgot` (S14): a serving PG's members have the authoritative memory, and stale replicas are irrelevant.
     fn drop_forgetful(&mut self) {
         let mut forgot = std::mem::take(&mut self.forgot);
         forgot.retain(|device| match self.config.in_sync.iter().any(|member| member.device == *device) {

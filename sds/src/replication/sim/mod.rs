@@ -1,7 +1,8 @@
-//! Whole clusters by seed: three devices, a model MDM, clients that resend, and everything that can go wrong with
-//! network, disks, clocks and processes. The real core runs inside; only its surroundings are models.
+//! Deterministic cluster simulation: three devices, a model MDM, clients that resend, and faults of network, disks,
+//! clocks and processes. The real state machine runs inside; only its environment is modelled.
 //!
-//! `PFLEX_SIM_SEED` runs one seed, `PFLEX_SIM_RUNS` that many from there on. A failing run names its seed.
+//! `PFLEX_SIM_SEED` runs one seed; `PFLEX_SIM_RUNS` sets how many consecutive seeds to run. A failing run prints its
+//! seed.
 
 mod between;
 mod client;
@@ -33,23 +34,23 @@ use world::{MS, World};
 
 /// Seeds of an ordinary test run: under a minute unoptimised.
 const DEFAULT_RUNS: u64 = 150;
-/// Load and faults last this long.
+/// Duration of the phase with load and faults.
 const STORM: u64 = 25_000 * MS;
-/// After that everything must be whole again within this.
+/// Deadline for full recovery after the faults end.
 const RECOVERY: u64 = 60_000 * MS;
 
-/// Finished operations, and how much happened in all.
+/// Runs one seed. Returns the number of completed operations and of simulation events.
 fn run(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     run_in(World::new(seed, bug, false), seed).map(|world| (world.finished_operations, world.next))
 }
 
-/// The same in a writeback pool (S14): what a FLUSH or FUA covered survives whatever loses power; the rest is lost only
-/// together with the group's volatility id. Finished operations, and how often a group lost its memory.
+/// Runs one seed in a writeback pool (S14). Writes covered by a FLUSH or FUA must survive any power loss; others may be
+/// lost only if the volatility id changes. Returns the number of completed operations and of memory losses.
 fn run_writeback(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     run_in(World::new(seed, bug, true), seed).map(|world| (world.finished_operations, world.memory_losses))
 }
 
-/// The same while copies and leads move. How many copies moved, and how many old ones are gone.
+/// Runs one seed while replicas and primaries move. Returns the number of replicas moved and of old ones deleted.
 fn run_with_moves(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let mut world = run_in(World::with_moves(seed, bug), seed)?;
     let until = world.now + RECOVERY;
@@ -58,19 +59,19 @@ fn run_with_moves(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     Ok((world.mdm.arrived, world.plans.as_ref().map_or(0, |plans| plans.dropped)))
 }
 
-/// The same while placement groups become twice as many. Finished operations; whether they have.
+/// Runs one seed with a PG split. Returns the number of completed operations, and 1 if every node has split.
 fn run_with_doubling(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let world = run_in(World::with_doubling(seed, bug), seed)?;
     Ok((world.finished_operations, u64::from(world.nodes.values().all(|node| node.doubled))))
 }
 
-/// The same while clients zero chunks. How many were zeros already, and how many of those had been written before.
+/// Runs one seed while clients zero chunks. Returns how many were already zeros, and how many of those once had data.
 fn run_with_zeros(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let world = run_in(World::with_zeros(seed, bug), seed)?;
     Ok(world.zeros.map_or((0, 0), |zeros| zeros.told))
 }
 
-/// The same while the volume has snapshots and clones, and copies merge by themselves. How many there were, and places merged.
+/// Runs one seed with snapshots, clones and layer merges. Returns the number of snapshots and clones, and of merges.
 fn run_with_layers(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let world = run_in(World::with_layers(seed, bug), seed)?;
     Ok(world.volumes.map_or((0, 0), |volumes| volumes.counts))
@@ -86,7 +87,7 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
         settle(&mut world, "after the flush")?;
     }
     if seed.is_multiple_of(3) {
-        // Everybody at once: what was acknowledged is on disks.
+        // Crash all nodes at once: every acknowledged write must be on disk.
         let devices: Vec<_> = world.nodes.keys().copied().collect();
         for device in devices {
             world.crash(device, 50 * MS);
@@ -95,7 +96,7 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
         world.run(restarted, |_| false)?;
         settle(&mut world, "after all restarted")?;
     }
-    // What was proposed while there were faults has come to pass.
+    // Let the proposals from the fault phase take effect.
     let late = world.now + 3_000 * MS;
     world.run(late, |_| false)?;
     settle(&mut world, "after what was late")?;
@@ -121,8 +122,8 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
     Ok(world)
 }
 
-/// S12: copies die one after the other until only stale ones are left in some groups; an operator promotes those by force,
-/// and the old copies come back into the load. Groups promoted, and half-copied chunks in them.
+/// Runs one seed with forced promotions (S12): nodes crash until some PGs have only stale replicas, those are promoted,
+/// and the old replicas return under load. Returns the number of PGs promoted and of partly copied chunks in them.
 fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let mut world = World::new(seed, bug, false);
     let calm = |world: &mut World, ms: u64| {
@@ -132,7 +133,7 @@ fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64)
     calm(&mut world, 3_000)?;
     let devices: Vec<_> = world.nodes.keys().copied().collect();
     let first = *world.rng.pick(&devices);
-    // Long enough to be taken out, and then just back: it joins, or is about to, when the others go.
+    // Stay down long enough to be removed, and be resyncing, or about to, when the others crash.
     let (away, joins) = (world.rng.between(4_000, 6_000), world.rng.between(0, 900));
     world.crash(first, away * MS);
     calm(&mut world, away)?;
@@ -144,11 +145,11 @@ fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64)
         let mut stores = world.nodes[&first].stores.values();
         stores.any(|store| store.durable.chunks.values().any(|chunk| chunk.version.is_none()))
     };
-    // Half of the time in the middle of a chunk.
+    // In half of the runs, crash the others in the middle of copying a chunk.
     let until = world.now + 3_000 * MS;
     if seed.is_multiple_of(2) {
         world.run(until, half_copied)?;
-        // What has arrived of the chunk would be written all the same: half of these die in the middle of that, too.
+        // The joiner would still finish writing the chunk, so in half of these runs crash it too.
         if seed.is_multiple_of(4) {
             let written = world.now + 1_000 * MS;
             world.run(written, |world| half_durable(world))?;
@@ -162,7 +163,7 @@ fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64)
     }
     calm(&mut world, 4_500)?;
     let done = world.force_promotions()?;
-    // The old copies come back while there is load, and faults again.
+    // The old replicas return under load, and random faults resume.
     world.next_fault_after(6_000 * MS);
     calm(&mut world, 15_000)?;
     faults::heal(&mut world);
@@ -177,7 +178,7 @@ fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64)
     Ok(done)
 }
 
-/// Liveness: all copies in sync, all requests answered.
+/// Liveness check: runs until all replicas are in sync and all requests are answered.
 fn settle(world: &mut World, when: &str) -> Result<(), String> {
     let until = world.now + RECOVERY;
     if world.run(until, |world| world.is_idle() && world.mdm.all_in_sync())? {
@@ -196,18 +197,18 @@ fn settle(world: &mut World, when: &str) -> Result<(), String> {
     Err(format!("not whole {when}: requests {pending:#?}, groups {}", stuck.join("\n")))
 }
 
-/// One seed, perhaps with a bug: two figures of the run, or what it broke.
+/// Runs one seed, optionally with an injected bug. Returns two counters, or the violation found.
 type Run = fn(u64, Option<Bug>) -> Result<(u64, u64), String>;
 
-/// What runs over several seeds added up to.
+/// Totals over several seeds.
 struct Sums {
     runs: u64,
     figures: (u64, u64),
-    /// Not of seeds that somebody asked for: those may be too few for what happens now and then.
+    /// `false` if the user chose the seeds, which may be too few for the checks on rare events.
     is_usual: bool,
 }
 
-/// Runs the seeds that the environment asks for, or the first `runs`, and fails with the first that breaks a rule.
+/// Runs the seeds that the environment asks for, or the first `runs`, and panics at the first violation.
 fn over_seeds(runs: u64, run: Run) -> Sums {
     let environment = |name| std::env::var(name).ok().map(|value| value.parse().expect("a whole number"));
     let (first, asked) = (environment("PFLEX_SIM_SEED"), environment("PFLEX_SIM_RUNS"));
@@ -287,7 +288,7 @@ fn one_seed_gives_one_run() {
     }
 }
 
-/// The simulator finds this bug within so many seeds, from this one on: what only one of hundreds shows would take minutes.
+/// Asserts that one of `seeds` seeds from `first` exposes `bug`. `first` saves minutes for rarely exposed bugs.
 fn finds(bug: Bug, first: u64, seeds: u64, run: Run) {
     // A run that merely hangs has not shown that data was in danger.
     let unsafe_run = |seed| run(seed, Some(bug)).err().filter(|broken| !broken.starts_with("not whole"));

@@ -1,7 +1,7 @@
-//! Copies and leads that move, devices that are drained, and copies that lost their place: what the MDM plans, and what the
-//! driver does with data that nobody needs any more (`worker::departed`: the row of its configuration first, then chunks).
+//! Replica moves, primary moves, device drains and stale replicas. Models the MDM's planning and the driver's garbage
+//! collection (`worker::departed`), which deletes a replica's configuration row first and then its chunks.
 //!
-//! Chances are of a generator of their own; worlds without moves have none.
+//! Uses its own random generator, which simulations without moves do not have.
 
 use std::collections::BTreeMap;
 
@@ -13,24 +13,24 @@ use crate::replication::{CoreConfig, Event, Pg, RoleName};
 use super::rng::Rng;
 use super::world::{Happening, MS, World};
 
-/// How long maps must say that a copy has no place: in life a minute.
+/// How long a replica must be unassigned before it is deleted. In production this is a minute.
 const GRACE_NS: u64 = 400 * MS;
 
-/// What a device knows of where a group is.
+/// A device's knowledge of a PG's placement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
     epoch: Epoch,
-    /// It has a place here, or is in sync here.
+    /// This device is assigned a replica, or is in the in-sync set.
     mine: bool,
-    /// Its copy here is to move away.
+    /// This device's replica is the source of a move.
     leaves: bool,
-    /// All its copies are in sync, and somebody serves it.
+    /// All replicas are in sync and the PG has a primary.
     whole: bool,
-    /// The map is as new as this life's registration.
+    /// The map is at least as new as this incarnation's registration.
     trusted: bool,
 }
 
-/// How far a copy that lost its place is on its way out.
+/// The garbage collection stage of a stale replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
     Away { since: u64 },
@@ -38,7 +38,7 @@ pub(super) enum Stage {
     Dropping,
 }
 
-/// A configuration as a map has it, with the places.
+/// A PG's configuration and placement, as delivered by a map update.
 #[derive(Clone, Debug)]
 pub(super) struct Told {
     pub(super) config: CoreConfig,
@@ -46,17 +46,17 @@ pub(super) struct Told {
     pub(super) replicas: Vec<DeviceId>,
     pub(super) leaving: Option<DeviceId>,
     pub(super) trusted: bool,
-    /// Of a map with twice as many groups.
+    /// The map is from after the PG split.
     pub(super) doubled: bool,
     /// The revision of the trees in that map.
     pub(super) trees: usize,
 }
 
-/// What the MDM has in mind.
+/// The state of the MDM's rebalancing.
 pub(super) struct Plans {
     rng: Rng,
     draining: Option<(DeviceId, u64)>,
-    /// Copies dropped wholly.
+    /// The number of stale replicas fully deleted.
     pub(super) dropped: u64,
 }
 
@@ -67,7 +67,7 @@ impl Plans {
 }
 
 impl World {
-    /// Each round of the MDM, while there is load.
+    /// Starts random drains and moves. Called in each MDM round of the fault phase.
     pub(super) fn plan_moves(&mut self) {
         let (now, stormy) = (self.now, self.stormy);
         let devices: Vec<DeviceId> = self.nodes.keys().copied().collect();
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// A place for a copy, and a core for it, as a driver makes one at first sight.
+    /// Creates a replica's store and state machine if missing, as the driver does when it first sees a PG.
     fn ensure_copy(&mut self, device: DeviceId, pg: PgId) {
         let (now, planted) = (self.now, self.planted);
         let node = self.nodes.get_mut(&device).expect("known node");
@@ -125,7 +125,7 @@ impl World {
         node.pgs.insert(pg, core);
     }
 
-    /// A configuration reaches a device (`worker::placement`, `worker::departed`).
+    /// Delivers a configuration to a device (`worker::placement`, `worker::departed`).
     pub(super) fn configure(&mut self, device: DeviceId, pg: PgId, told: Told) -> Result<(), String> {
         let Told { config, joiners, replicas, leaving, trusted, doubled, trees } = told;
         self.take_trees(device, trees)?;
@@ -149,7 +149,7 @@ impl World {
         if mine && !half {
             node.departed.remove(&pg);
         }
-        // Half a copy takes part in nothing.
+        // A partly deleted replica must not take part in its PG.
         if half && !self.planted.is(Bug::ActOnHalfCopy) {
             return Ok(());
         }
@@ -159,7 +159,7 @@ impl World {
         self.step(device, pg, Event::Config { config, joiners })
     }
 
-    /// With each tick of a device.
+    /// Advances the garbage collection of a device's stale replicas. Called on each tick.
     pub(super) fn look_for_departed(&mut self, device: DeviceId) -> Result<(), String> {
         let early = self.planted.is(Bug::DropLeaving);
         let places: BTreeMap<PgId, Place> = self.nodes[&device].places.clone();
@@ -169,7 +169,7 @@ impl World {
             let (Some(store), Some(core)) = (node.stores.get_mut(&pg), node.pgs.get(&pg)) else { continue };
             let stage = node.departed.get(&pg).copied();
             let next = match stage {
-                // A member of an in-sync set is never destroyed, whatever the rows say.
+                // Never delete by an outdated map: the replica might be in the in-sync set.
                 Some(Stage::Dropping) if !place.trusted => stage,
                 Some(Stage::Dropping) if !store.drop_some() => stage,
                 Some(Stage::Dropping) => {
@@ -210,7 +210,7 @@ impl World {
         Ok(())
     }
 
-    /// Nothing is left of it: what was withheld may come.
+    /// Finishes deleting a replica and fetches the configuration that was withheld meanwhile.
     fn dropped(&mut self, device: DeviceId, pg: PgId) -> Result<(), String> {
         if let Some(plans) = &mut self.plans {
             plans.dropped += 1;
@@ -224,7 +224,7 @@ impl World {
         Ok(())
     }
 
-    /// What lost its place is gone, and no row speaks of half a copy (S19).
+    /// Checks that no device keeps chunks of a PG that it is not assigned (S19).
     pub(super) fn no_rests(&self) -> Result<(), String> {
         for (device, node) in &self.nodes {
             for (pg, store) in &node.stores {

@@ -1,4 +1,4 @@
-//! Connections between pairs of devices: in order while they last, broken at any point; and datagrams for leases.
+//! The simulated network: ordered connections that may break at any point, and datagrams for leases.
 
 use std::collections::HashMap;
 
@@ -13,15 +13,15 @@ pub(super) type Pair = (DeviceId, DeviceId);
 #[derive(Default)]
 struct Link {
     up: bool,
-    /// Both ends have to notice the end of one connection before the next.
+    /// Earliest reconnect: both ends must first notice that the previous connection broke.
     not_before: u64,
     /// Nothing arrives before this.
     blocked_until: u64,
-    /// Of each direction: what is under way (queue id and arrival).
+    /// The in-flight messages of each sender, as (event id, arrival time).
     under_way: HashMap<DeviceId, Vec<(u64, u64)>>,
 }
 
-/// See the module.
+/// The links between all pairs of devices.
 #[derive(Default)]
 pub(super) struct Network {
     links: HashMap<Pair, Link>,
@@ -32,7 +32,7 @@ fn pair(a: DeviceId, b: DeviceId) -> Pair {
 }
 
 impl Network {
-    /// When a message sent now arrives; none: there is no connection.
+    /// Returns the arrival time of a message sent at `now`; `None` if there is no connection.
     pub(super) fn send(&mut self, now: u64, from: DeviceId, to: DeviceId, rng: &mut Rng) -> Option<u64> {
         let link = self.links.entry(pair(from, to)).or_default();
         if !link.up {
@@ -58,7 +58,7 @@ impl Network {
         connects
     }
 
-    /// Breaks the connection; what was under way in each direction, in order. None: there was none.
+    /// Breaks a connection and returns each direction's in-flight messages in order; `None` if it was down.
     pub(super) fn cut(&mut self, pair: Pair) -> Option<Vec<Vec<u64>>> {
         let link = self.links.entry(pair).or_default();
         if !std::mem::take(&mut link.up) {
@@ -73,7 +73,7 @@ impl Network {
         self.links.entry(pair).or_default().not_before = when;
     }
 
-    /// Packets of this pair vanish until then; connections stay and deliver afterwards.
+    /// Drops this pair's packets until `until`. Connections stay open and deliver afterwards.
     pub(super) fn block(&mut self, pair: Pair, until: u64) {
         self.links.entry(pair).or_default().blocked_until = until;
     }
@@ -84,7 +84,7 @@ impl Network {
         }
     }
 
-    /// How long a lease message takes; none: it is lost.
+    /// Returns the delay of a lease message; `None` if it is lost.
     pub(super) fn datagram(&mut self, now: u64, ends: Pair, rng: &mut Rng) -> Option<u64> {
         let blocked = self.links.entry(pair(ends.0, ends.1)).or_default().blocked_until > now;
         let delay = if rng.percent(5) { rng.below(2500 * MS) } else { rng.between(MS / 50, 3 * MS) };

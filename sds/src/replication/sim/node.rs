@@ -1,4 +1,4 @@
-//! One device of the simulated cluster: its replicas, stores, leases, clock, and what is wrong with it.
+//! One device of the simulated cluster: its replicas, stores, leases, clock and active faults.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::rng::Rng;
 use super::store::{Data, PgStore};
 use super::volumes::Permission;
 
-/// See the module.
+/// A simulated device.
 pub(super) struct Node {
     pub(super) device: DeviceId,
     pub(super) incarnation: Incarnation,
@@ -23,31 +23,31 @@ pub(super) struct Node {
     pub(super) pgs: BTreeMap<PgId, Pg<Data>>,
     pub(super) stores: BTreeMap<PgId, PgStore>,
     pub(super) leases: Leases,
-    /// When the last flush asked for ends, per group: flushes end in order.
+    /// When each PG's last flush completes; flushes complete in order.
     pub(super) flush_ends: HashMap<PgId, u64>,
     pub(super) paused_until: u64,
     pub(super) slow_until: u64,
     /// No message to or from the MDM gets through before this.
     pub(super) mdm_cut_until: u64,
-    /// The connections this life knows of.
+    /// The peers that this incarnation believes are connected.
     pub(super) connected: Vec<Member>,
-    /// What this life knows of where its groups are, and which copies are on their way out.
+    /// This incarnation's knowledge of PG placement; `departed` has the replicas being garbage collected.
     pub(super) places: BTreeMap<PgId, Place>,
     pub(super) departed: BTreeMap<PgId, Stage>,
-    /// Copies that were dropped wholly, and in which epoch they had lost their place.
+    /// Fully deleted replicas, with the epoch in which they were unassigned.
     pub(super) dropped_in: BTreeMap<PgId, Epoch>,
-    /// Its chunks are sorted into twice as many groups; on its disk, so it outlives crashes.
+    /// The device has performed the PG split. Persistent across crashes.
     pub(super) doubled: bool,
-    /// Groups whose copy here went back to an earlier state of itself, and in which epoch: it counts in later ones only.
+    /// PGs whose replica was reverted to an older disk image, with the epoch. It counts only in later epochs.
     pub(super) older_in: BTreeMap<PgId, Epoch>,
     /// The next store change fails for want of space.
     pub(super) full: bool,
-    /// The newest trees of volumes on its disk, by revision, and by which ones it may merge.
+    /// The revision of the newest persisted layer trees; `may_merge` says which revision it may merge by.
     pub(super) trees: usize,
     pub(super) may_merge: Arc<Permission>,
-    /// When what is known as committed was made durable last.
+    /// When the watermarks were last persisted.
     rested: u64,
-    /// The clock runs at this many parts per thousand, from this.
+    /// The clock's speed in parts per thousand; it starts at `offset`.
     rate: u64,
     offset: u64,
 }
@@ -88,8 +88,8 @@ impl Node {
         member(self.device, self.incarnation)
     }
 
-    /// Whether a member of this configuration still has what it was given then: who is behind may not have heard that the
-    /// copy was dropped since, and that another one may have been begun in its place.
+    /// Returns whether this device still has the data that it had as a member of `config`. A primary with a stale
+    /// configuration may not know that the replica has since been deleted, and perhaps recreated.
     pub(super) fn counts_in(&self, config: &CoreConfig, groups: Groups) -> bool {
         self.store_of(config.pg, groups).is_some_and(|store| store.row)
             && self.dropped_in.get(&config.pg).is_none_or(|lost| *lost <= config.epoch)
@@ -100,7 +100,7 @@ impl Node {
         Time(self.offset + now / 1000 * self.rate)
     }
 
-    /// A new life on what the disk holds (S2: the incarnation is raised at each open).
+    /// Starts a new incarnation from the disk's contents (S2).
     pub(super) fn open(&mut self, now: u64, planted: Planted) {
         self.incarnation = self.incarnation.next();
         self.up = true;
@@ -110,7 +110,7 @@ impl Node {
         self.flush_ends.clear();
         self.connected.clear();
         self.places.clear();
-        // Data without a row is half a copy.
+        // Data without a configuration row is a partly deleted replica.
         let rests = self.stores.iter().filter(|(_, store)| store.is_rest());
         self.departed = rests.map(|(pg, _)| (*pg, Stage::Dropping)).collect();
         self.leases = Leases::new(self.member(), self.clock(now));
@@ -122,7 +122,7 @@ impl Node {
             .collect();
     }
 
-    /// Now and then, as the store does.
+    /// Persists the watermarks of idle PGs once a second, as the real store does.
     pub(super) fn rest(&mut self, now: u64) {
         const EVERY_NS: u64 = 1_000_000_000;
         if now / EVERY_NS != self.rested / EVERY_NS {
@@ -143,7 +143,7 @@ impl Node {
         let mut out = Vec::new();
         let clock = self.clock(now);
         if let Event::Config { config, .. } = &event {
-            // A newer life has registered: the one before has ended.
+            // A member's incarnation has registered, so its earlier ones are dead.
             for member in &config.in_sync {
                 self.leases.ended(member.device, Incarnation(member.incarnation.0.saturating_sub(1)));
             }
@@ -154,7 +154,7 @@ impl Node {
         out
     }
 
-    /// I3: this device would answer a read of the group now.
+    /// Returns whether this device would serve a read of the PG, for checking I3.
     pub(super) fn may_read(&self, now: u64, pg: PgId) -> bool {
         self.up && self.pgs.get(&pg).is_some_and(|pg| pg.may_read(self.clock(now), &self.leases))
     }

@@ -1,10 +1,10 @@
-//! A disk goes back to an earlier state of itself (S26): a host that is restored from a snapshot, a copy of a disk that is put
-//! back, a journal of last week.
+//! A disk reverts to an earlier state (S26), as when a host is restored from a snapshot, a disk image is put back, or
+//! the journal is an old one.
 //!
-//! It happens while nothing is under way. One disk at a time: if every copy of a group goes back at once, or all that
-//! know better stay away, nobody here can tell. Nor can they if the disk is of a moment when its copies were being
-//! filled: sequences of writes that were undone stand for others then. The MDM, which knows how far a device's journal
-//! was, can tell all of these.
+//! Disks revert one at a time, with no requests in flight. Replication cannot detect a revert if all replicas of a PG
+//! revert together, or if all up-to-date ones stay down. Nor can it if the image was taken during a resync, because the
+//! sequences of rolled-back writes then stand for other writes. The MDM, which knows each device's journal position,
+//! detects all of these.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +19,12 @@ use super::settle;
 use super::store::Image;
 use super::world::{Happening, MS, World};
 
-/// How often a disk goes back in one run.
+/// The number of disk reverts in one run.
 const TIMES: u32 = 4;
-/// Longer than the faults and calls of a storm reach beyond its end.
+/// Longer than any fault or request outlasts the fault phase.
 const QUIET: u64 = 5_000 * MS;
 
-/// One run. Copies that went back and had newer writes before; copies that were taken out for it.
+/// Runs one seed. Returns the number of reverted replicas that lost writes, and of replicas removed for that.
 pub(super) fn run_with_older_disks(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let mut world = World::new(seed, bug, seed.is_multiple_of(3));
     let devices: Vec<DeviceId> = world.nodes.keys().copied().collect();
@@ -42,10 +42,10 @@ pub(super) fn run_with_older_disks(seed: u64, bug: Option<Bug>) -> Result<(u64, 
             world.flush_everything();
             settle(&mut world, "after the flush")?;
         }
-        // Half of the time in the moment of the last answer, when nobody has noted what is committed.
+        // Half of the time, revert right after the last reply, before any watermark is persisted.
         let quiet = world.now + if world.rng.percent(50) { QUIET } else { 0 };
         world.run(quiet, |_| false)?;
-        // Power fails on that host alone, or everywhere: then all are back before the MDM gives one of them up.
+        // Power fails on this host or on all; in the latter case all restart before the MDM declares any lost.
         if world.rng.percent(50) {
             let down = world.rng.between(50, 8000);
             world.crash(device, down * MS);
@@ -56,7 +56,7 @@ pub(super) fn run_with_older_disks(seed: u64, bug: Option<Bug>) -> Result<(u64, 
             }
         }
         older += world.put_back(device, disk);
-        // Nobody is to see what was there before, from the first moment on.
+        // Read immediately: clients must never see the old data.
         world.read_everything();
         let until = world.now + super::RECOVERY;
         world.run(until, |world| world.nodes.values().all(|node| node.up && world.mdm.knows(node.member())))?;
@@ -80,7 +80,7 @@ fn storm(world: &mut World) -> Result<(), String> {
 }
 
 impl World {
-    /// Whether each copy on a device is in sync and knows it.
+    /// Returns whether every replica on the device is in sync in the current epoch and knows it.
     fn is_whole(&self, device: DeviceId) -> bool {
         let in_sync = |role| matches!(role, RoleName::Serving | RoleName::Backup { opened: true });
         let mut cores = self.nodes[&device].pgs.iter();
@@ -88,7 +88,7 @@ impl World {
             && cores.all(|(pg, core)| in_sync(core.status().role) && core.epoch() == Some(self.mdm.config(*pg).epoch))
     }
 
-    /// What is on a device's disk now.
+    /// Returns an image of the device's durable state.
     fn disk(&self, device: DeviceId) -> BTreeMap<PgId, Image> {
         let mut disk: BTreeMap<PgId, Image> =
             self.nodes[&device].stores.iter().map(|(pg, store)| (*pg, store.durable.clone())).collect();
@@ -96,7 +96,7 @@ impl World {
         disk
     }
 
-    /// It has that again, with its power off. How many copies had newer writes.
+    /// Restores a disk image to a powered-off device. Returns the number of replicas that lost writes.
     fn put_back(&mut self, device: DeviceId, mut disk: BTreeMap<PgId, Image>) -> u64 {
         let mut older = 0;
         let node = self.nodes.get_mut(&device).expect("known node");
@@ -109,7 +109,7 @@ impl World {
         older
     }
 
-    /// Load and faults begin again.
+    /// Restarts the load and the faults.
     fn begin_storm(&mut self) {
         self.stormy = true;
         for client in 0..self.clients.len() {

@@ -1,4 +1,4 @@
-//! What must be true at every step of every run.
+//! The invariants that must hold at every step of every run.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,16 +13,16 @@ use super::layered::place_of;
 use super::node::Node;
 use super::store::{BLOCKS, Chunk, Data, Image};
 
-/// See the module.
+/// The state needed to check the invariants.
 pub(super) struct Oracle {
     groups: Groups,
-    /// S4: a version means one content, on every copy, for ever.
+    /// S4: a version always has the same content on every replica.
     contents: HashMap<(ChunkId, Version), Chunk>,
-    /// S7: the write that executed an operation, once that was told to somebody.
+    /// S7: the version with which each operation was first acknowledged.
     executed: HashMap<(ClientKey, OperationId), Version>,
     /// S1: the highest watermark a serving primary had.
     committed: HashMap<PgId, Sequence>,
-    /// No fault from here on: who is in sync can be reached.
+    /// Faults have ended, so every in-sync replica is reachable.
     pub(super) calm: bool,
 }
 
@@ -32,14 +32,14 @@ impl Oracle {
         Self { groups, contents, executed, committed, calm: false }
     }
 
-    /// A copy changed this chunk.
+    /// Checks that a changed chunk has the same content as every other replica with that version (S4).
     pub(super) fn versions(&mut self, pg: PgId, image: &Image, id: ChunkId, tree: Option<&Tree>) -> Result<(), String> {
         let chunk = image.chunks.get(&id);
         if let Some((chunk, version)) = chunk.and_then(|chunk| Some((chunk, chunk.version?))) {
             let known = self.contents.entry((id, version)).or_insert_with(|| chunk.clone());
             let same = match tree {
                 None => known.blocks == chunk.blocks,
-                // Copies may have merged differently, and some later than others (L11).
+                // Replicas may have merged layers differently and at different times (L11).
                 Some(tree) => known.living(tree, id.index) == chunk.living(tree, id.index),
             };
             if !same {
@@ -49,8 +49,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// S13: a primary gives something of a chunk up that it cannot read. Another in-sync copy must lack it too, or there
-    /// is none as far as this primary knows.
+    /// Checks a primary's claim that a block is lost: every other in-sync replica that it knows of must lack the block
+    /// too (S13).
     pub(super) fn unreadable(
         &self,
         nodes: &BTreeMap<DeviceId, Node>,
@@ -61,12 +61,12 @@ impl Oracle {
         let in_sync = nodes[&device].pgs[&pg].config().map(|config| config.in_sync.clone()).unwrap_or_default();
         let others: Vec<_> = in_sync.iter().filter(|member| member.device != device).collect();
         let store = |device: DeviceId| nodes[&device].store_with(chunk, self.groups);
-        // In whichever layer.
+        // Match the block in any layer.
         let of_it = |(of, at): &(ChunkId, usize), block| place_of(*of) == chunk && *at == block;
         let bad = |device: DeviceId, block| {
             store(device).is_some_and(|store| store.applied.bad.iter().any(|at| of_it(at, block)))
         };
-        // While clients write, what could not be read here may be overwritten by now.
+        // Under load, the primary's bad block may have been overwritten since.
         let lost = |block| (bad(device, block) || !self.calm) && others.iter().all(|member| bad(member.device, block));
         if !(0..BLOCKS).any(lost) {
             return Err(format!("S13: pg {pg}: {device} gives {chunk} up, and an in-sync copy has it"));
@@ -74,7 +74,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// S12: operations that only the lost copies executed are executed once more when they are sent again.
+    /// Forgets executed operations after a forced promotion, which may make resends run again (S12).
     pub(super) fn lose(&mut self) {
         self.executed.clear();
     }
@@ -92,7 +92,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// S1: no copy believes more to be committed than a primary committed.
+    /// Checks that no replica's watermark exceeds what a primary has committed (S1).
     pub(super) fn watermark(
         &mut self,
         nodes: &BTreeMap<DeviceId, Node>,
@@ -102,7 +102,7 @@ impl Oracle {
         let Some(status) = nodes[&device].pgs.get(&pg).map(|replica| replica.status()) else { return Ok(()) };
         let whole = self.committed.get(&self.groups.whole(pg)).copied().unwrap_or_default();
         let committed = self.committed.entry(pg).or_default();
-        // A half begins with what was committed when they were one.
+        // A PG created by a split inherits its parent's watermark.
         *committed = (*committed).max(whole);
         if status.role == RoleName::Serving {
             *committed = (*committed).max(status.committed);
@@ -112,7 +112,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// An answer goes out.
+    /// Checks a reply as it is sent to a client.
     pub(super) fn answer(
         &mut self,
         now: u64,
@@ -122,7 +122,7 @@ impl Oracle {
         outcome: &Outcome<Data>,
         asked: Option<&Pending>,
     ) -> Result<(), String> {
-        // Who has not heard that the groups doubled may still serve the chunk in the whole one. A FLUSH is of a group.
+        // A node that has not split yet may serve the chunk in the parent PG. A FLUSH names a PG, not a chunk.
         let is_flush = matches!(outcome, Outcome::Flushed { .. });
         let here = |node: &Node| if is_flush { pg } else { Groups { doubled: node.doubled, ..self.groups }.of(chunk) };
         let store =
@@ -138,7 +138,7 @@ impl Oracle {
                     return Err(format!("I3: pg {pg}: a read is answered by {device} while {newer:?} is served"));
                 }
             }
-            // S14: everything that was acknowledged before the call.
+            // S14: every write acknowledged before the FLUSH must be durable on all in-sync replicas.
             Outcome::Flushed { .. } => {
                 let Some(Action::Flush(_, covered)) = asked.map(|asked| &asked.action) else { return Ok(()) };
                 let config = nodes[&device].pgs[&pg].config().expect("it serves");
@@ -146,7 +146,7 @@ impl Oracle {
                     config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.groups));
                 for (member, (chunk, version)) in in_sync.flat_map(|member| covered.iter().map(move |of| (member, of)))
                 {
-                    // What went to the other half is on disks since, and may have moved away; losing it shows in the history.
+                    // The split made moved chunks durable, and they may be elsewhere; the history shows any loss.
                     if (Groups { doubled: nodes[&member.device].doubled, ..self.groups }).of(*chunk) != pg {
                         continue;
                     }
@@ -159,9 +159,9 @@ impl Oracle {
                     }
                 }
             }
-            // S4: durable on every in-sync copy, so every one of them has that version or a later one. In a writeback pool it
-            // is held there, unless that life has ended, and durable after a FUA write (S14). One that has moved away since,
-            // and was dropped, does not count: this primary has not heard of it.
+            // S4: every in-sync replica must have this or a later version durably. In a writeback pool, memory suffices
+            // (unless that incarnation has ended), except for FUA writes (S14). Replicas that were moved and deleted
+            // without this primary's knowledge do not count.
             Outcome::Written { version, .. } => {
                 let config = nodes[&device].pgs[&pg].config().expect("it serves");
                 let durable = !config.writeback || asked.is_some_and(|asked| asked.fua);
@@ -194,7 +194,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// S4: space is set aside for writes that wait, and none waits.
+    /// Checks that no space is reserved once no write is waiting (S4).
     pub(super) fn nothing_set_aside(nodes: &BTreeMap<DeviceId, Node>) -> Result<(), String> {
         for (device, node) in nodes {
             for (pg, store) in &node.stores {
@@ -207,7 +207,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// S19: as long as the row of a configuration says that there is a copy, all of it is there.
+    /// Checks that a replica with a configuration row has none of its chunks deleted (S19).
     pub(super) fn no_half_copies(&self, node: &Node) -> Result<(), String> {
         let half = |store: &&super::store::PgStore| store.row && store.dropped > 0;
         match node.stores.iter().find(|(_, store)| half(store)) {
@@ -216,7 +216,7 @@ impl Oracle {
         }
     }
 
-    /// I4: in-sync copies that are idle are identical.
+    /// Checks that idle in-sync replicas are identical (I4).
     pub(super) fn identical(
         nodes: &BTreeMap<DeviceId, Node>,
         pg: PgId,

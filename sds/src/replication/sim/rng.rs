@@ -1,6 +1,6 @@
-//! SplitMix64 (Steele et al., 2014): a seed gives one run, on every machine and with every version of every crate.
+//! SplitMix64 (Steele et al., 2014), so that a seed gives the same run on every machine and with any crate versions.
 
-/// See the module.
+/// A seeded random number generator.
 pub(super) struct Rng(u64);
 
 impl Rng {
@@ -16,7 +16,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Below `bound`.
+    /// Returns a random number below `bound`.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound.max(1)
     }

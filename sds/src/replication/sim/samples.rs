@@ -1,4 +1,4 @@
-//! What a store finds when it is read for a core.
+//! Executes the state machine's read effects against the model store.
 
 use pflex_proto::ids::{DeviceId, PgId};
 

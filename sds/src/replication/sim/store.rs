@@ -1,4 +1,4 @@
-//! A model of one device's store for one placement group: what is applied, what is durable, and what a crash leaves.
+//! A model of one device's store for one PG: applied state, durable state, and what survives a crash.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,21 +25,21 @@ pub(super) type Data = Vec<u64>;
 /// A value with this bit counts as zeros.
 pub(super) const ZEROS: u64 = 1 << 41;
 
-/// Whether a client that reads the value sees zeros.
+/// Returns whether a client that reads `value` sees zeros.
 pub(super) const fn is_zeros(value: u64) -> bool {
     value == 0 || value & ZEROS != 0
 }
 
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
-    /// None: unsynced.
+    /// `None` if the chunk is unsynced.
     pub(super) version: Option<Version>,
     pub(super) blocks: [u64; BLOCKS],
-    /// In worlds with layers.
+    /// The layers above 0, in simulations with layers.
     pub(super) above: Layers,
 }
 
-/// What is on the disk, or would be if everything were flushed.
+/// The contents of a store, either as applied or as durable.
 #[derive(Clone, Default)]
 pub(super) struct Image {
     pub(super) chunks: BTreeMap<ChunkId, Chunk>,
@@ -51,22 +51,22 @@ pub(super) struct Image {
     pub(super) bad: BTreeSet<(ChunkId, usize)>,
 }
 
-/// See the module.
+/// The model store of one replica.
 #[derive(Default)]
 pub(super) struct PgStore {
     pub(super) applied: Image,
     pub(super) durable: Image,
     queue: VecDeque<(EffectTicket, Effect<Data>, VolatilityId)>,
-    /// Chunks that space is set aside for.
+    /// Chunks with a space reservation.
     pub(super) reserved: BTreeSet<ChunkId>,
-    /// Blocks that room is promised for, and those of them that the next write has.
+    /// Reserved block slots; `taken` are those released for the next write.
     pub(super) promised: u32,
     pub(super) taken: u32,
-    /// The ticket that failed; nothing from it on is done.
+    /// The first failed ticket; neither it nor later ones are executed.
     pub(super) failed: Option<EffectTicket>,
-    /// The row of its configuration is on the disk: it counts as a copy (S19).
+    /// The configuration row is on disk, so this counts as a replica (S19).
     pub(super) row: bool,
-    /// Chunks of it that are gone, of a copy on its way out.
+    /// The number of chunks deleted so far by garbage collection.
     pub(super) dropped: usize,
 }
 
@@ -102,14 +102,14 @@ impl Image {
         }
     }
 
-    /// Everything up to here is durable on every in-sync copy.
+    /// Raises the stored watermark.
     pub(super) fn note(&mut self, watermark: Sequence, volatility: VolatilityId) {
         if watermark >= self.watermark {
             (self.watermark, self.lineage) = (watermark, volatility);
         }
     }
 
-    /// As the store does: what sequences were given is remembered when their chunks and operations are gone.
+    /// Remembers the highest sequence even after its chunk and operation are gone, as the real store does.
     fn remember(&mut self, version: Option<Version>) {
         self.floor = self.floor.max(version.unwrap_or(Version::ZERO).sequence);
     }
@@ -128,7 +128,7 @@ impl Image {
             };
             chunk.put(write.layer, first + block, Some(value));
         }
-        // An unsynced chunk stays so: a write says nothing about the rest of it.
+        // An unsynced chunk stays unsynced: one write does not validate its other blocks.
         if chunk.version.is_some() {
             chunk.version = Some(write.version);
         }
@@ -173,7 +173,7 @@ impl Image {
     }
 }
 
-/// The chunk a change is of; none: it is of the whole group.
+/// Returns the chunk that an effect changes; `None` if it applies to the whole PG.
 pub(super) fn place(effect: &Effect<Data>) -> Option<ChunkId> {
     match effect {
         Effect::Apply { write, .. } => Some(write.chunk),
@@ -187,7 +187,7 @@ pub(super) fn place(effect: &Effect<Data>) -> Option<ChunkId> {
 }
 
 impl PgStore {
-    /// Takes a change; `fails`: there is no space for it. Whether this is the first to fail.
+    /// Applies a change, or fails it for lack of space if `fails`. Returns whether this is the first failure.
     pub(super) fn change(
         &mut self,
         ticket: EffectTicket,
@@ -202,7 +202,7 @@ impl PgStore {
         {
             return false;
         }
-        // What was asked for before the failure is on its way to the disk all the same.
+        // Changes accepted before the failure still reach the disk.
         if let Effect::ClearFailure { .. } = effect {
             self.failed = None;
             return false;
@@ -224,8 +224,8 @@ impl PgStore {
         false
     }
 
-    /// Merges layers of a place of which everything is on the disk: one record, so a crash leaves it done or not done. Whether there
-    /// was anything to merge.
+    /// Merges the layers of a chunk stack without pending changes, in one crash-atomic record. Returns whether anything
+    /// changed.
     pub(super) fn merge(&mut self, chunk: ChunkId, tree: &Tree) -> bool {
         if !self.rests(chunk) || self.version(chunk).is_none() {
             return false;
@@ -233,26 +233,26 @@ impl PgStore {
         [&mut self.applied, &mut self.durable].map(|image| image.merge(chunk, tree))[0]
     }
 
-    /// While nothing is written, what is known as committed becomes durable.
+    /// Persists the watermark if no changes are pending.
     pub(super) fn rest(&mut self) {
         if self.queue.is_empty() {
             self.durable.note(self.applied.watermark, self.applied.lineage);
         }
     }
 
-    /// The disk as it was.
+    /// Reverts the store to an earlier disk image.
     pub(super) fn put_back(&mut self, image: Image) {
         debug_assert!(self.queue.is_empty(), "its power is off");
         self.applied = image.clone();
         self.durable = image;
     }
 
-    /// Nothing that is asked for is done any more.
+    /// Returns whether the store is rejecting changes after a failure.
     pub(super) fn has_failed(&self) -> bool {
         self.failed.is_some()
     }
 
-    /// Everything up to the ticket reaches the disk. None: it failed, or something before it did.
+    /// Makes all changes up to `through` durable. Returns `None` if that ticket or an earlier one failed.
     pub(super) fn flush(&mut self, through: EffectTicket) -> Option<EffectTicket> {
         while self.queue.front().is_some_and(|(ticket, ..)| *ticket <= through) {
             let (_, effect, volatility) = self.queue.pop_front().expect("just seen");
@@ -267,8 +267,8 @@ impl PgStore {
         }
     }
 
-    /// Power fails. Of each chunk's unflushed changes some prefix made it; a whole-group change only if all before
-    /// it did.
+    /// Simulates a power loss. A random prefix of each chunk's unflushed changes survives; a PG-wide change survives
+    /// only if all earlier changes did.
     pub(super) fn crash(&mut self, rng: &mut Rng) {
         let mut lost: Vec<ChunkId> = Vec::new();
         let mut all = true;
@@ -297,7 +297,7 @@ impl PgStore {
         self.failed = None;
     }
 
-    /// None: some of it cannot be read.
+    /// Reads an extent; `None` if any of its blocks is bad.
     pub(super) fn read(&self, chunk: ChunkId, view: Option<&View>, extent: Extent) -> Option<Data> {
         let (blocks, sound) = match (view, self.applied.chunks.get(&chunk)) {
             (Some(view), Some(copy)) => {
@@ -320,30 +320,30 @@ impl PgStore {
         self.applied.chunks.get(&chunk)?.version
     }
 
-    /// Nothing of the chunk is on its way to the disk.
+    /// Returns whether no pending change affects the chunk.
     pub(super) fn rests(&self, chunk: ChunkId) -> bool {
         !self.queue.iter().any(|(_, effect, _)| place(effect).is_none_or(|of| of == chunk))
     }
 
-    /// Whether this block has data on the disk that a fault could take.
+    /// Returns whether this block has durable data that a media error could destroy.
     pub(super) fn can_lose(&self, chunk: ChunkId, block: usize) -> bool {
         let written = self.applied.chunks.get(&chunk).is_some_and(|chunk| !is_zeros(chunk.blocks[block]));
         written && self.rests(chunk) && self.version(chunk).is_some()
     }
 
-    /// The block has other bytes, and a checksum that fits them.
+    /// Changes a block's data so that its checksum is still valid.
     pub(super) fn falsify(&mut self, chunk: ChunkId, block: usize) {
         for image in [&mut self.applied, &mut self.durable] {
             image.chunks.get_mut(&chunk).expect("it was seen").blocks[block] ^= 1 << 40 | 1;
         }
     }
 
-    /// Something of a group, and no row: half a copy.
+    /// Returns whether this is a partly deleted replica: data without a configuration row.
     pub(super) fn is_rest(&self) -> bool {
         !self.row && (self.dropped > 0 || !self.applied.chunks.is_empty())
     }
 
-    /// Drops something of a copy that lost its place; whether nothing is left. A flush under way comes first.
+    /// Deletes one chunk of a stale replica, unless a flush is pending. Returns `true` when nothing is left.
     pub(super) fn drop_some(&mut self) -> bool {
         if !self.queue.is_empty() {
             return false;
@@ -358,7 +358,7 @@ impl PgStore {
         true
     }
 
-    /// The disk cannot read this block any more.
+    /// Makes a block unreadable.
     pub(super) fn spoil(&mut self, chunk: ChunkId, block: usize) {
         self.applied.bad.insert((chunk, block));
         self.durable.bad.insert((chunk, block));
@@ -382,7 +382,7 @@ impl PgStore {
         }
     }
 
-    /// None: the chunk cannot be read.
+    /// Returns the delta against the checksums `theirs`; `None` if the chunk has a bad block.
     pub(super) fn difference(&self, chunk: ChunkId, theirs: &[u32]) -> Option<ChunkImage<Data>> {
         if !self.unreadable(chunk, Extent::CHUNK).is_empty() {
             return None;
@@ -405,7 +405,8 @@ mod tests {
 
     use super::*;
 
-    /// As in the store itself; seed 5378 of writeback pools had a copy that forgot a write which it had called durable.
+    /// The model must match the real store here, or a replica loses a write that it reported durable (writeback seed
+    /// 5378).
     #[test]
     fn what_was_asked_for_before_a_failure_reaches_the_disk() {
         let mut store = PgStore::default();

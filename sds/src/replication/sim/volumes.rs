@@ -1,11 +1,12 @@
-//! A volume with snapshots and clones that come and go under load, while copies merge what is one since (L8 to L11, L14).
+//! A volume whose snapshots and clones are created and deleted under load, while replicas merge layers (L8 to L11,
+//! L14).
 //!
-//! The cut is ideal: at one moment no write that is not ordered is left, and from then on the volume has another head everywhere. Who
-//! keeps that promise are `worker`'s gates; here it is what replication makes of the layers. A snapshot is right if each of its
-//! blocks is what a read at that moment could have shown, so it is told to the history as such.
+//! The snapshot barrier is idealised: at one instant all unordered writes are cancelled and the volume gets a new head
+//! everywhere. `worker` implements the real barrier; this tests only how replication handles layers. A snapshot is
+//! correct if each block is what a read at that instant could have returned, so the history records it as such a read.
 //!
-//! Maps, and with them trees, reach each device when they do. Copies merge by a tree that everybody in sync has in force, and each of
-//! them once it has heard of all the epochs that there were when that was said.
+//! Maps and their trees reach each device with a random delay. A replica merges only by a tree that all in-sync
+//! replicas have applied, and only after it knows the epochs that were current when that permission was issued.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,24 +24,24 @@ use super::rng::Rng;
 use super::store::{BLOCKS, Data};
 use super::world::{Happening, Item, MS, World};
 
-/// The number of its volume is above the value of a block.
+/// The bit position of the volume number within a block's value.
 const VOLUME: u32 = 42;
 const SNAPSHOTS: usize = 3;
 const CLONES: usize = 2;
 
-/// See the module. Chances are of a generator of their own.
+/// The simulated volume tree, with its own random generator.
 pub(super) struct Volumes {
     rng: Rng,
-    /// By revision of the map.
+    /// The trees at each map revision.
     trees: Vec<Arc<Trees>>,
     tree: Tree,
-    /// By number; the first one is 0.
+    /// The volumes by number; the original is 0.
     all: BTreeMap<u32, Volume>,
     last: u32,
     permission: Arc<Permission>,
     /// The newest tree that was sent to each device.
     sent: BTreeMap<DeviceId, usize>,
-    /// Snapshots and clones taken, and places merged.
+    /// The number of snapshots and clones taken, and of chunk stacks merged.
     pub(super) counts: (u64, u64),
 }
 
@@ -48,15 +49,15 @@ pub(super) struct Volumes {
 struct Volume {
     head: LayerId,
     frozen: bool,
-    /// When the snapshot was taken that it is, or stands on.
+    /// When this snapshot, or the one this clone is based on, was taken.
     cut: Option<Moment>,
 }
 
-/// All servers have this tree in force.
+/// Permission to merge by a tree revision that all in-sync replicas have applied.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Permission {
     tree: usize,
-    /// The epochs of the map that goes with it.
+    /// The PG epochs at the time of the permission.
     epochs: BTreeMap<PgId, Epoch>,
 }
 
@@ -86,7 +87,7 @@ impl Volumes {
 }
 
 impl World {
-    /// Every third one has a writeback pool.
+    /// Creates a simulation with layers. Every third seed uses a writeback pool.
     pub(super) fn with_layers(seed: u64, bug: Option<Bug>) -> Self {
         let mut world = Self::new(seed, bug, seed.is_multiple_of(3));
         let tree = Tree::new();
@@ -108,7 +109,7 @@ impl World {
         world
     }
 
-    /// Others may merge by a tree that this device has not heard of.
+    /// Returns whether other devices may merge by a tree that this device does not know.
     pub(super) fn is_behind(&self, device: DeviceId) -> bool {
         self.volumes.as_ref().is_some_and(|volumes| self.nodes[&device].trees < volumes.permission.tree)
     }
@@ -117,7 +118,7 @@ impl World {
         self.volumes.as_ref().map(Volumes::tree)
     }
 
-    /// The cores of a device that was opened know what is on its disk (L13).
+    /// Gives a newly opened device's replicas the trees persisted on it (L13).
     pub(super) fn give_trees(&mut self, device: DeviceId) {
         let (now, Some(volumes)) = (self.now, &self.volumes) else { return };
         let node = self.nodes.get_mut(&device).expect("known node");
@@ -128,7 +129,7 @@ impl World {
         }
     }
 
-    /// The volume that a client uses next, and whether it can only read it.
+    /// Picks the volume for the next operation, and returns whether it is read-only.
     pub(super) fn pick_volume(&mut self) -> (u32, bool) {
         let Some(volumes) = &mut self.volumes else { return (0, false) };
         let number = if volumes.rng.percent(50) { volumes.some(|_| true).unwrap_or(0) } else { 0 };
@@ -139,14 +140,14 @@ impl World {
         self.volumes.as_ref().map_or(vec![0], |volumes| volumes.all.keys().copied().collect())
     }
 
-    /// None: the volume is deleted.
+    /// Returns a volume's head; `None` if the volume is deleted.
     pub(super) fn head_of(&self, number: u32) -> Option<Head> {
         let Some(volumes) = &self.volumes else { return Some(Head::default()) };
         let head = volumes.all.get(&number)?.head;
         Some(Head::of(head, Arc::new(volumes.tree.view(head))))
     }
 
-    /// Now and then a snapshot, a clone, or one less.
+    /// Randomly takes a snapshot, creates a clone, deletes one of them, or disturbs a primary.
     pub(super) fn change_volumes(&mut self) -> Result<(), String> {
         let again = self.volumes.as_mut().map_or(0, |volumes| volumes.rng.between(20, 300));
         self.after(again * MS, Happening::Volumes);
@@ -175,7 +176,7 @@ impl World {
                 self.end_primary(self.mdm.pgs()[0]);
                 return Ok(());
             }
-            // Others take over, and it does not know.
+            // Partition the primary from the MDM, so that it is replaced without knowing.
             7 if self.stormy && volumes.rng.percent(20) => {
                 let (pg, away) = (self.mdm.pgs()[0], volumes.rng.between(3500, 6000) * MS);
                 if let Some(primary) = self.mdm.config(pg).primary {
@@ -190,7 +191,7 @@ impl World {
     }
 
     fn cut_volume(&mut self) -> Result<(), String> {
-        // Who does not answer makes a cut void.
+        // An unresponsive node would make the snapshot barrier fail.
         if self.nodes.values().any(|node| node.up && self.now < node.paused_until) {
             return Ok(());
         }
@@ -204,7 +205,7 @@ impl World {
         volumes.all.insert(0, Volume { head: next, frozen: false, cut: None });
         volumes.counts.0 += 1;
         volumes.settle();
-        // In the moment after it writes of two layers are in flight: whose are lost?
+        // Crash a primary while writes to two layers are in flight.
         if volumes.rng.percent(40) {
             let pgs = self.mdm.pgs();
             let pg = *volumes.rng.pick(&pgs);
@@ -221,12 +222,12 @@ impl World {
         }
     }
 
-    /// One place is written more than others: so much of it is in flight that copies could differ by too much.
+    /// Returns whether the next operation targets the hot chunk stack, which exercises the L9 limit.
     pub(super) fn crowds(&mut self) -> bool {
         self.volumes.as_mut().is_some_and(|volumes| volumes.rng.percent(40))
     }
 
-    /// L6: what is not ordered goes back to its client.
+    /// Cancels all writes that are not yet ordered (L6).
     fn call_back(&mut self) -> Result<(), String> {
         let mut open: Vec<_> =
             self.requests.iter().map(|((device, request), (.., chunk))| (*device, *request, *chunk)).collect();
@@ -251,7 +252,7 @@ impl World {
         }
     }
 
-    /// A client read this. What a snapshot shows, or a clone where it was not written, was so at the moment of the cut.
+    /// Records a read. A snapshot's blocks, and a clone's unwritten ones, count as read at the snapshot barrier.
     pub(super) fn saw(&mut self, body: &Pending, block: usize, value: u64, returned: Moment) -> Result<(), String> {
         let Some(volumes) = self.volumes.as_ref().filter(|_| body.volume > 0) else {
             return self.history.read((body.register(), block), value, body.called, returned);
@@ -268,7 +269,7 @@ impl World {
 
     // ---- trees
 
-    /// With each round of the MDM: trees and permissions go out.
+    /// Sends trees and merge permissions to the devices. Called in each MDM round.
     pub(super) fn send_trees(&mut self) {
         let Some(volumes) = &mut self.volumes else { return };
         let newest = volumes.newest();
@@ -281,8 +282,8 @@ impl World {
         if in_force > volumes.permission.tree {
             let epochs = self.mdm.pgs().into_iter().map(|pg| (pg, self.mdm.config(pg).epoch)).collect();
             volumes.permission = Arc::new(Permission { tree: in_force, epochs });
-            // Somebody is given up and lives on with an older map. Too short a moment for chance to hit: the others may merge by now,
-            // and have not heard yet that they have another primary.
+            // Force a race too narrow for random faults: a deposed primary runs on with an old map, and the others may
+            // merge before they learn of their new primary.
             let behind = self.nodes.values().any(|node| node.up && node.trees < in_force);
             if behind && volumes.rng.percent(70) {
                 let late = self.now + volumes.rng.below(2500 * MS);
@@ -310,7 +311,7 @@ impl World {
         }
     }
 
-    /// Before the configurations of the same map.
+    /// Delivers a tree revision to a device. Must precede the configurations of the same map.
     pub(super) fn take_trees(&mut self, device: DeviceId, revision: usize) -> Result<(), String> {
         let Some(volumes) = &self.volumes else { return Ok(()) };
         let trees = Arc::clone(&volumes.trees[revision]);
@@ -322,7 +323,7 @@ impl World {
         self.everywhere(device, &Event::Trees(trees))
     }
 
-    /// With each tick of a device.
+    /// Merges some of a device's chunk stacks. Called on each tick.
     pub(super) fn merge_some(&mut self, device: DeviceId) {
         let Some(volumes) = &mut self.volumes else { return };
         let node = self.nodes.get_mut(&device).expect("known node");
@@ -344,7 +345,7 @@ impl World {
         }
     }
 
-    /// L14: a primary orders nothing that its own store has no room for. L9: copies in sync are close.
+    /// Checks that a primary orders no write for which its own store has no space (L14).
     pub(super) fn has_room(&mut self, device: DeviceId, pg: PgId, effect: &Effect<Data>) -> Result<(), String> {
         let (Some(_), Effect::Apply { write, .. }) = (&self.volumes, effect) else { return Ok(()) };
         let node = self.nodes.get_mut(&device).expect("known node");

@@ -1,4 +1,4 @@
-//! The simulated cluster: nodes, network, MDM, clients, and one queue of what happens next.
+//! The simulated cluster: nodes, network, MDM, clients and the event queue.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
@@ -28,13 +28,13 @@ use super::zeros::Zeros;
 pub(super) const MS: u64 = 1_000_000;
 const NODES: u32 = 3;
 
-/// One thing that will happen. What is meant for a node names the life it is meant for.
+/// An event for one node. `Happening::ToNode` addresses it to one incarnation.
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     Tick,
     Pg(PgId, Event<Data>),
     Told(PgId, Told),
-    /// A store read whose result is taken now, not when it was asked for.
+    /// A store read that is evaluated on delivery instead of when it was issued.
     Sample(PgId, Effect<Data>),
     Flush(PgId, crate::replication::EffectTicket),
     Message(Message<Data>),
@@ -46,7 +46,7 @@ pub(super) enum Item {
     /// The trees of this revision.
     Trees(usize),
     MayMerge(Arc<Permission>),
-    /// This life of another device is proven to have ended.
+    /// This incarnation of another device is proven dead.
     Ended(DeviceId, Incarnation),
     Request(ToServe),
 }
@@ -70,13 +70,13 @@ pub(super) enum Happening {
     Volumes,
 }
 
-/// See the module.
+/// The complete state of one simulation run.
 pub(super) struct World {
     pub(super) now: u64,
     pub(super) rng: Rng,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     pub(super) happenings: HashMap<u64, Happening>,
-    /// Numbers everything that happens; also the clients' clock.
+    /// The event counter, which is also the logical clock of the history.
     pub(super) next: u64,
     pub(super) nodes: BTreeMap<DeviceId, Node>,
     waiting: BTreeMap<DeviceId, VecDeque<(Incarnation, Item)>>,
@@ -86,48 +86,48 @@ pub(super) struct World {
     pub(super) clients: Vec<Client>,
     pub(super) history: History,
     pub(super) oracle: Oracle,
-    /// Which client's operation a node's request is.
+    /// Maps a node's request to its client, pending operation and chunk.
     pub(super) requests: HashMap<(DeviceId, RequestId), (usize, u64, ChunkId)>,
     pub(super) next_value: u64,
-    /// Chances of blocks that go bad; of their own, so that they change no other chance.
+    /// The generator for media errors; separate, so that they do not change other random draws.
     pub(super) decay: Rng,
-    /// Whether blocks go bad in this run. A repair holds its chunk, and what is rare without faults of disks is rarer
-    /// still with them: every second run has none.
+    /// Whether media errors occur in this run. Repairs lock chunks, which makes rare races rarer still, so every second
+    /// run has none.
     pub(super) decays: bool,
     pub(super) planted: Planted,
-    /// In worlds where copies move.
+    /// Set in simulations where replicas move.
     pub(super) plans: Option<Plans>,
     pub(super) made: Vec<(DeviceId, PgId)>,
-    /// In worlds where clients zero chunks.
+    /// Set in simulations where clients zero chunks.
     pub(super) zeros: Option<Zeros>,
-    /// In worlds with layers.
+    /// Set in simulations with layers.
     pub(super) volumes: Option<Volumes>,
-    /// Chunks to scrub until it is done, and how often.
+    /// The chunks that must still be scrubbed, and how many times.
     pub(super) to_scrub: BTreeMap<(PgId, ChunkId), u32>,
-    /// Copies of which chunks were made to differ on purpose.
+    /// The chunks whose replicas were made to differ on purpose.
     pub(super) falsified: BTreeSet<ChunkId>,
-    /// While faults and load go on.
+    /// Whether the phase with load and faults is running.
     pub(super) stormy: bool,
-    /// Load, and only those faults that somebody asks for.
+    /// Disables random faults, leaving the load and explicitly injected faults.
     pub(super) spared: bool,
     pub(super) told: BTreeMap<(DeviceId, PgId), (Epoch, Vec<Member>, bool)>,
     pub(super) watch_ends: BTreeMap<DeviceId, u64>,
     /// `PFLEX_SIM_TRACE`: print every event and effect.
     trace: bool,
     pub(super) finished_operations: u64,
-    /// How often a group lost its memory (S14).
+    /// How often all replicas of a PG lost their memory (S14).
     pub(super) memory_losses: u64,
 }
 
 impl World {
-    /// Copies and leads move, and there is a place more than in other worlds; every other one has a writeback pool.
+    /// Creates a simulation with replica and primary moves and one extra node. Even seeds use a writeback pool.
     pub(super) fn with_moves(seed: u64, bug: Option<Bug>) -> Self {
         let mut world = Self::with_nodes(seed, bug, seed.is_multiple_of(2), NODES + 1);
         world.plans = Some(Plans::new(seed));
         world
     }
 
-    /// The groups double in the middle of it, in every other one while copies and leads move. A third has a writeback pool.
+    /// Creates a simulation with a PG split. Even seeds add moves, and every third seed uses a writeback pool.
     pub(super) fn with_doubling(seed: u64, bug: Option<Bug>) -> Self {
         let moves = seed.is_multiple_of(2);
         let mut world = Self::with_nodes(seed, bug, seed.is_multiple_of(3), NODES + u32::from(moves));
@@ -241,7 +241,7 @@ impl World {
                     self.arrive(device, incarnation, item)?;
                 }
             }
-            // What was aimed and comes after the storm misses.
+            // Targeted crashes that come due after the fault phase are dropped.
             Happening::Crash(device, back_after) if self.stormy => self.crash(device, back_after),
             Happening::Crash(..) => {}
             Happening::Restart(device) => self.restart(device),
@@ -271,7 +271,7 @@ impl World {
     fn arrive(&mut self, device: DeviceId, incarnation: Incarnation, item: Item) -> Result<(), String> {
         let node = &self.nodes[&device];
         let stale = incarnation != node.incarnation
-            // A message delayed from before a restart reaches the port of the new life: it must refuse it itself (S2).
+            // Messages delayed across a restart reach the new incarnation, which must reject them itself (S2).
             && !matches!(item, Item::Message(_) | Item::LeaseAsk(_) | Item::LeaseGive(_));
         if !node.up || stale {
             return Ok(());
@@ -291,14 +291,14 @@ impl World {
                 self.merge_some(device);
                 for pg in self.nodes[&device].pgs.keys().copied().collect::<Vec<_>>() {
                     super::decay::scrub_sometimes(self, device, pg)?;
-                    // Not of the generator of chances: what is tried again when is no fault.
+                    // Derived from the time, so that retry jitter does not consume random numbers.
                     let jitter = (self.now / MS % 65_521) as u16;
                     self.step(device, pg, Event::Tick { jitter })?;
                     if self.nodes[&device].pgs[&pg].demand().wants {
                         self.step(device, pg, Event::SyncPermit)?;
                     }
                 }
-                // The driver's duty: the only copy failed, so nobody can take over, and it starts anew.
+                // Like the driver, reopen the device if a sole replica failed, because none can take over.
                 if self.nodes[&device].pgs.values().any(|pg| {
                     pg.status().failed
                         && pg.config().is_some_and(|config| config.primary == Some(device) && config.in_sync.len() == 1)
@@ -319,7 +319,7 @@ impl World {
                     self.step(device, pg, Event::Durable { through })?;
                 }
             }
-            // Of a primary that was sooner.
+            // From a primary that has split before this node.
             Item::Message(message) if self.is_early(device, message.pg) => {
                 let node = self.nodes.get_mut(&device).expect("known node");
                 let core =
@@ -327,7 +327,7 @@ impl World {
                 node.pgs.insert(message.pg, core);
                 self.step(device, message.pg, Event::Message(message))?;
             }
-            // For a copy that nobody here knows of.
+            // For a PG that this node does not have.
             Item::Message(message) if !self.nodes[&device].pgs.contains_key(&message.pg) => {}
             Item::Message(message) => self.step(device, message.pg, Event::Message(message))?,
             Item::Connected(peer, life) => {
@@ -398,14 +398,14 @@ impl World {
         if let Some(failed) = failed {
             return self.step(device, pg, failed);
         }
-        // Else with the next tick.
+        // Otherwise the next tick grants the permit.
         if self.nodes[&device].pgs[&pg].demand().wants && self.decay.percent(50) {
             self.node_after(MS, device, Item::Pg(pg, Event::SyncPermit));
         }
         self.oracle.watermark(&self.nodes, device, pg)
     }
 
-    /// What its core must hear before anything else: that its store has failed.
+    /// Executes an effect. Returns `StoreFailed` if the store failed; it must be the next event delivered.
     pub(super) fn carry_out(
         &mut self,
         device: DeviceId,
@@ -455,7 +455,7 @@ impl World {
             | Effect::ReadBlocks { .. }
             | Effect::Verify { .. }
             | Effect::ReadDifference { .. } => {
-                // The result is from any moment between asking and answering.
+                // The result may reflect any moment between request and completion.
                 let item = if self.rng.percent(50) {
                     Item::Pg(pg, self.sample(device, pg, effect))
                 } else {
@@ -510,7 +510,7 @@ impl World {
             Effect::Propose(proposal) => {
                 let delay = self.mdm_delay(device) + if self.rng.percent(10) { 1500 * MS } else { 0 };
                 let incarnation = self.nodes[&device].incarnation;
-                // The proposal is on its way; what is aimed at it is not to stop it.
+                // The proposal is already in flight, so the targeted fault must not delay it.
                 super::faults::aim_at_proposal(self, device, &proposal);
                 self.after(delay, Happening::Propose(device, incarnation, proposal));
             }
@@ -549,7 +549,7 @@ impl World {
         self.after(back_after, Happening::Restart(device));
     }
 
-    /// S8: others learn that this life of a device has ended, each when it does, within so many milliseconds or never.
+    /// Tells each other node, within `within` milliseconds or never, that this incarnation is dead (S8).
     pub(super) fn prove_dead(&mut self, device: DeviceId, within: u64) {
         let life = self.nodes[&device].incarnation;
         for other in self.nodes.keys().copied().filter(|other| *other != device).collect::<Vec<_>>() {

@@ -1,7 +1,7 @@
-//! Clients zero whole chunks, and are told of chunks that are zeros already (S13): nothing is ordered for those.
+//! Clients zero whole chunks, and skip those that the primary reports as already zeros (S13).
 //!
-//! A zeroing writes a value of its own that counts as zeros, so that the history can tell one from another. Being told that
-//! a chunk is zeros is a read of it that takes no time, and what it finds is as good as flushed.
+//! Each zeroing writes a unique value that counts as zeros, so that the history can tell them apart. A report that a
+//! chunk is zeros counts as an instantaneous read, and its result as flushed.
 
 use pflex_proto::ids::{ChunkId, DeviceId, PgId};
 
@@ -12,27 +12,27 @@ use super::rng::Rng;
 use super::store::{BLOCKS, is_zeros};
 use super::world::World;
 
-/// Chances of its own, so that other worlds stay as they are.
+/// Zeroing state, with its own random generator so that other simulations are unaffected.
 pub(super) struct Zeros {
     rng: Rng,
-    /// How often a chunk was zeros already, and how often one that had been written.
+    /// How many chunks were reported as zeros, and how many of those had been written before.
     pub(super) told: (u64, u64),
 }
 
 impl World {
-    /// Clients zero chunks. Every other one has a writeback pool.
+    /// Creates a simulation where clients zero chunks. Even seeds use a writeback pool.
     pub(super) fn with_zeros(seed: u64, bug: Option<Bug>) -> Self {
         let mut world = Self::new(seed, bug, seed.is_multiple_of(2));
         world.zeros = Some(Zeros { rng: Rng::new(seed ^ 0x2e05), told: (0, 0) });
         world
     }
 
-    /// Whether the next write zeroes its chunk.
+    /// Returns whether the next write zeroes its chunk.
     pub(super) fn zeroes(&mut self) -> bool {
         self.zeros.as_mut().is_some_and(|zeros| zeros.rng.percent(40))
     }
 
-    /// Now and then somebody wants to zero a chunk, and asks a device that may lead it.
+    /// Sometimes asks a device, which may be the primary, whether a chunk is zeros, and records the result.
     pub(super) fn ask_for_zeros(&mut self, device: DeviceId, pg: PgId, chunk: ChunkId) -> Result<(), String> {
         let Some(zeros) = &mut self.zeros else { return Ok(()) };
         if !zeros.rng.percent(50) {
