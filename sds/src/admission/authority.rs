@@ -1,4 +1,4 @@
-//! What a verified token allows at a moment.
+//! Authorisation: what a verified token allows at a given time.
 
 use pflex_common::map::{Access, ClusterMap, VolumeInfo};
 use pflex_proto::{
@@ -13,23 +13,23 @@ use super::{
     refused::{Flaw, Refused},
 };
 
-/// What a decision depends on beside the token.
+/// The inputs of an authorisation decision other than the token.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Surroundings<'a> {
-    /// The newest map.
+    /// The newest cluster map.
     pub(crate) map: &'a ClusterMap,
-    /// The newest stamp of a leader; none before the first, and then nothing is admitted (S20).
+    /// The newest timestamp from an MDM leader. `None` before the first, and then nothing is admitted (S20).
     pub(crate) heard: Option<Heard>,
 }
 
 /// What a request wants to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Intent {
-    /// See data, or whether there is any.
+    /// Read data, or query whether any exists.
     Read,
     /// Change data.
     Write,
-    /// Make durable what was written; it names a placement group and no range.
+    /// Make earlier writes durable. Names a placement group and no range.
     Flush,
 }
 
@@ -40,11 +40,11 @@ pub(crate) struct Authority {
 }
 
 impl Authority {
-    /// Takes a token for a session of `sdc` in `process` on `volume`.
+    /// Validates a token for a session of `sdc` in `process` on `volume`.
     ///
     /// # Errors
-    /// When the token is someone else's, of another volume or cluster, already void, too new for what this server has
-    /// heard (`freshness`), or for one operation only.
+    /// If the token is for another client, volume or cluster, is expired or revoked, is too far ahead of this server's
+    /// last MDM timestamp (`freshness`), or is a per-IO token.
     pub(crate) fn new(
         token: Token,
         cluster: ClusterId,
@@ -60,10 +60,10 @@ impl Authority {
         Self::taken(token, cluster, (sdc, process), volume, now)
     }
 
-    /// Takes a token for one operation here, brought in a session whose right is `session` (S21).
+    /// Validates a per-IO token that was presented in the session authorised by `session` (S21).
     ///
     /// # Errors
-    /// As [`Self::new`], and when it is for something else.
+    /// As [`Self::new`], and if the token is for another operation, device or incarnation.
     pub(crate) fn of_operation(
         token: Token,
         session: &Self,
@@ -83,8 +83,8 @@ impl Authority {
             return no("for another operation");
         }
         if plan.incarnation != own.incarnation {
-            // Asked for before this device was opened, or before the MDM knew of that: the next one is right. The session's
-            // token is good, so nothing that would make the client give that up.
+            // The token was issued before the MDM knew of this incarnation, and the next one will be valid. Return a
+            // retryable error, so that the client keeps its session token, which is still good.
             return Err((RefusalCode::NotReady, format!("token {id} is for another life of the device")).into());
         }
         Self::taken(token, owner.cluster, (owner.sdc, owner.process), owner.volume, now)
@@ -120,10 +120,10 @@ impl Authority {
         &self.token
     }
 
-    /// Whether the token is void by now: expired, or revoked by a higher volume epoch (S20).
+    /// Checks that the token is neither expired nor revoked by a higher volume epoch (S20). Returns its volume.
     ///
     /// # Errors
-    /// If so, or if that cannot be known.
+    /// If the token is expired or revoked, or this server cannot tell.
     pub(crate) fn is_in_force<'a>(&self, now: Surroundings<'a>) -> Result<&'a VolumeInfo, Refused> {
         let heard = now.heard.ok_or((
             RefusalCode::NotReady,
@@ -134,7 +134,7 @@ impl Authority {
             return Err(Refused::flawed(Flaw::Expired, RefusalCode::TokenExpired, format!("token {id} expired")));
         }
         let Some(volume) = now.map.volumes.get(&self.token.volume) else {
-            // Either deleted, or created after the newest map that reached this server: the client asks again.
+            // The volume was deleted, or is newer than this server's map. Either way the client gets a new token.
             return Err((RefusalCode::TokenExpired, format!("volume {} is not in the map", self.token.volume)).into());
         };
         if volume.epoch > self.token.volume_epoch {
@@ -146,10 +146,10 @@ impl Authority {
         Ok(volume)
     }
 
-    /// Whether this IO is allowed now.
+    /// Checks that the token allows this IO at this time.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason for rejecting the IO.
     pub(crate) fn allows(&self, io: &IoHeader, intent: Intent, now: Surroundings<'_>) -> Result<(), Refused> {
         if !IS_CHECKED {
             return Ok(());
@@ -166,7 +166,7 @@ impl Authority {
         Ok(self.covers(volume, io, intent, now)?)
     }
 
-    /// Whether this is the one operation that the token is for, if it is for one (S21).
+    /// Returns whether a per-IO token matches this IO's range and direction (S21). Always true for session tokens.
     fn is_for(&self, io: &IoHeader, intent: Intent) -> bool {
         let from = u128::from(io.chunk.index.0) * u128::from(CHUNK_SIZE) + u128::from(io.offset);
         let range = (from, from + u128::from(io.length));
@@ -175,7 +175,7 @@ impl Authority {
         self.token.plan.is_none() || (named == range && reads == (intent == Intent::Read))
     }
 
-    /// Whether a token that is good allows this IO on its volume.
+    /// Checks the IO's access mode, range and placement against a valid token and its volume.
     fn covers(
         &self,
         volume: &VolumeInfo,
@@ -186,8 +186,8 @@ impl Authority {
         if intent == Intent::Write && self.token.rights != Rights::ReadWrite {
             return Err((RefusalCode::NotAllowed, "the mapping is read-only".into()));
         }
-        // Taking a right away raises the epoch of the volume, and this token is of the epoch that is known here. So a mapping or
-        // a size that it names and the map does not is newer than the map.
+        // Removing a right raises the volume's epoch, and this token has the epoch known here. So if the token names a
+        // mapping or size that the map lacks, the map is behind.
         let behind = |what| Err((RefusalCode::NotReady, format!("this server has not heard of {what} yet")));
         let mapped_rw = volume.mapping(self.token.sdc).is_some_and(|mapping| mapping.access == Access::ReadWrite);
         if intent == Intent::Write && !mapped_rw {
@@ -197,7 +197,7 @@ impl Authority {
             return if (io.offset, io.length) != (0, 0) {
                 Err((RefusalCode::BadRange, "a flush has no range".into()))
             } else if io.pg.pool != volume.pool && volume.layers.is_plain() {
-                // One with layers may have moved, and its client may still owe the old pool a flush (S14).
+                // A volume with layers may have moved, and its client may still need to flush the old pool (S14).
                 Err((RefusalCode::BadRequest, format!("placement group {} is of another pool", io.pg)))
             } else {
                 Ok(())
@@ -223,7 +223,7 @@ impl Authority {
             return Err((RefusalCode::BadRange, format!("bytes {from}..{to} are beyond the volume")));
         }
         if ByteOffset(from) < self.token.from || ByteOffset(to) > self.token.to {
-            // The volume has grown since: a newer token covers it.
+            // The volume has grown since the token was issued; a newer token covers the range.
             return Err((RefusalCode::TokenExpired, format!("token {} does not cover {from}..{to}", self.token.id)));
         }
         if io.chunk.vtree != volume.vtree && !volume.layers.is_plain() {
@@ -234,7 +234,7 @@ impl Authority {
         }
         let here = now.map.pg_of(volume, io.chunk.index);
         if here != Some(io.pg) && could_be(volume, io) {
-            // One of us has not heard yet that the groups of the pool have doubled (S25).
+            // Either the client or this server does not know of a PG split yet (S25).
             return Err((RefusalCode::WrongEpoch, format!("chunk {} is in another placement group by now", io.chunk)));
         }
         if here != Some(io.pg) {
@@ -244,7 +244,7 @@ impl Authority {
     }
 }
 
-/// Whether the chunk is in the group that is named, with some number of groups.
+/// Returns whether the chunk maps to the named PG under any PG count.
 fn could_be(volume: &VolumeInfo, io: &IoHeader) -> bool {
     let mut counts = (0..32).map(|exponent| 1 << exponent);
     io.pg.pool == volume.pool && counts.any(|count| pg_of(volume.vtree, io.chunk.index, count) == io.pg.index)

@@ -1,29 +1,30 @@
-//! How long ago this server heard an MDM leader, and which tokens it may take after that.
+//! Limits which tokens this server accepts by the age of its last timestamp from an MDM leader.
 //!
-//! A revocation is complete at once on servers that confirm it. One that cannot be reached ends it by itself, because it
-//! counts log time on from the newest stamp and each token has an end. Alone that bounds nothing: log time of the MDMs can
-//! jump ahead of such a server (it catches up with other servers after an outage), and a token that was issued after the
-//! jump would be good here for as long as the jump was. So a session opens only with a token that this server can place:
+//! A revocation takes effect immediately on the servers that confirm it. On an unreachable server it takes effect when
+//! the tokens expire, because the server extrapolates log time from its newest timestamp. That alone gives no bound:
+//! the MDMs' log time can jump ahead of such a server (it catches up with other servers after an outage), and a token
+//! issued after the jump would stay valid here longer by the length of the jump. A session therefore opens only if:
 //!
-//! - its newest stamp is at most [`HEARD_WITHIN`] old. Tokens live 60 s, so in an outage of the whole quorum this refuses
-//!   no token that was issued before it (S21);
-//! - the token was issued at most [`AHEAD`] after that stamp. More, and a leader has gone on without this server.
+//! - the newest timestamp is at most [`HEARD_WITHIN`] old. Tokens live 60 s, so during a quorum outage this rejects no
+//!   unexpired token issued before the outage (S21);
+//! - the token was issued at most [`AHEAD`] after that timestamp. A later one shows that this server has lost contact
+//!   with a working leader.
 //!
-//! **Bound.** Let a stamp be taken [`STAMP_DELAY`] after it was made at most (`daemon::liveness` drops a stream that was
-//! slower). Whatever the MDMs' log time does and whatever this server hears or does not hear, no IO starts under a token
-//! of a revoked volume epoch later than [`REVOKED_WITHIN`] of real time (68.5 s) after the command that revoked it was
-//! applied. Proof, by who made the newest stamp:
+//! **Bound.** Assume that a timestamp is accepted at most [`STAMP_DELAY`] after it was made (`daemon::liveness` drops a
+//! slower stream). Then, regardless of log time jumps and lost messages, no IO starts under a token of a revoked volume
+//! epoch later than [`REVOKED_WITHIN`] of real time (68.5 s) after the revoking command was applied. Proof, by the
+//! origin of the newest timestamp:
 //!
-//! - the leader that applied the command, or a later one, after it: this server has counted at least the command's log time
-//!   since, and ends each older token 60 s later, plus the delay;
-//! - anybody before the command: the token ends 60 s + `AHEAD` after that stamp by this server's count, which ran on from when
-//!   the stamp came;
-//! - an earlier leader, which does not know yet that it was replaced, after the command: its log time may be behind by any
-//!   jump, so this stamp is worth no more than one of before. But it stamps only while a quorum has answered something that
-//!   it sent less than [`LEADS_UNANSWERED`] ago, and no quorum answers what it sends after the command, which a majority had
-//!   accepted from its successor. So it is the case before, that much later.
+//! - The leader that applied the command, or a later one, made it after the command. This server's log time is then at
+//!   least the command's, so every older token expires within 60 s plus the delay.
+//! - Any leader made it before the command. The token expires at most 60 s + `AHEAD` after that timestamp in this
+//!   server's log time, which has been running since the timestamp arrived.
+//! - A deposed leader made it after the command. That leader's log time may be behind by any jump, so the timestamp is
+//!   no better than one from before the command. But a leader issues timestamps only while a quorum has answered a
+//!   message that it sent less than [`LEADS_UNANSWERED`] ago, and no quorum answers messages sent after the command,
+//!   which a majority accepted from its successor. The previous case therefore applies, delayed by that interval.
 //!
-//! Clocks that drift by 500 ppm add 34 ms; a hypervisor that stops the clock is excluded, as for leases (S6).
+//! Clock drift of 500 ppm adds 34 ms. A hypervisor that stops the clock is excluded, as for leases (S6).
 
 use std::time::Duration;
 
@@ -32,42 +33,43 @@ use pflex_common::clock::LEADS_UNANSWERED;
 use pflex_common::clock::{LogTimeFollower, MonotonicTime};
 use pflex_proto::{data::RefusalCode, ids::LogTime, token::Token};
 
-/// A server that has heard nobody for this long opens no session: a token's life (S21).
+/// No session opens if the last MDM timestamp is older than this, which is a token's lifetime (S21).
 pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(60);
-/// Stamps come each second; an election, and a stream that is made anew, take up to 4 s.
+/// How far a token's issue time may be ahead of the last timestamp. Timestamps arrive every second; an election and a
+/// reconnect take up to 4 s.
 pub(crate) const AHEAD: Duration = Duration::from_secs(5);
-/// The oldest a stamp may be when it is taken.
+/// Maximum age of a timestamp when it is accepted.
 pub(crate) const STAMP_DELAY: Duration = Duration::from_millis(2_500);
-/// The bound of a revocation, see the module.
+/// Maximum time until a revocation takes effect; the module documentation has the proof.
 #[cfg(test)]
 pub(crate) const REVOKED_WITHIN: Duration =
     HEARD_WITHIN.saturating_add(AHEAD).saturating_add(STAMP_DELAY).saturating_add(LEADS_UNANSWERED);
 
-/// The newest stamp of a leader.
+/// The newest timestamp received from an MDM leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Heard {
-    /// What it said, or what had been counted by then if that was more.
+    /// The log time received, or the locally extrapolated one if that was later.
     pub(crate) stamp: LogTime,
-    /// How long ago.
+    /// The time since it was received.
     pub(crate) age: Duration,
 }
 
 impl Heard {
-    /// None before the first stamp since the start, and then nothing is admitted (S20).
+    /// Returns the newest timestamp; `None` before the first since startup, and then nothing is admitted (S20).
     pub(crate) fn of(follower: &LogTimeFollower, now: MonotonicTime) -> Option<Self> {
         follower.newest().map(|(stamp, at)| Self { stamp, age: now.since(at) })
     }
 
-    /// Log time as this server counts it.
+    /// Returns the current log time, extrapolated from the timestamp.
     pub(crate) fn now(self) -> LogTime {
         let age_ms = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
         LogTime(self.stamp.0.saturating_add(age_ms))
     }
 
-    /// Whether a session may be opened with this token.
+    /// Checks that this timestamp is recent enough to open a session with `token`.
     ///
     /// # Errors
-    /// `NotReady`: the client keeps its token and tries again, here or at another copy.
+    /// `NotReady`: the client keeps its token and retries, here or at another replica.
     pub(super) fn places(self, token: &Token) -> Result<(), (RefusalCode, String)> {
         if self.age > HEARD_WITHIN {
             let why = format!("no MDM leader was heard for {} s, so revocations may be missed", self.age.as_secs());
@@ -95,7 +97,7 @@ mod tests {
     };
 
     const RUNS: u64 = 40;
-    /// As the MDM has it.
+    /// The MDM's token lifetime.
     const TOKEN_LIFE_MS: u64 = 60_000;
 
     fn open(token: &Token, map: &ClusterMap, heard: Heard) -> Result<Authority, RefusalCode> {
@@ -118,19 +120,19 @@ mod tests {
         assert_eq!(open(&issued(105_001), &map, heard(6)).err(), Some(RefusalCode::NotReady), "a leader went on");
     }
 
-    /// What breaks the bound.
+    /// An injected bug that breaks the bound.
     #[derive(Clone, Copy, PartialEq, Eq)]
     enum Planted {
         Nothing,
-        /// A server that believes each token until its end.
+        /// The server trusts every token until it expires.
         Trust,
-        /// A leader that stamps until it hears that it was replaced.
+        /// A deposed leader keeps issuing timestamps until it learns of its successor.
         Deposed,
     }
 
-    /// One life of a server that is cut off at some moment and never hears of the revocation. How long after it IO still
-    /// starts, in ms of real time. In every other life its leader is replaced at some moment, and this server stays with it as
-    /// long as it stamps.
+    /// Simulates a server that is partitioned at a random time and never learns of the revocation. Returns how long
+    /// after the revocation IO can still start, in ms of real time. In half of the runs the leader is deposed, and the
+    /// server follows it for as long as it issues timestamps.
     fn overrun(random: &mut ChaCha8Rng, planted: Planted) -> u64 {
         let map = map(1);
         let end = 400_000;
@@ -141,7 +143,7 @@ mod tests {
         let jumps: Vec<(u64, u64)> =
             (0..3).map(|_| (random.random_range(0..end), random.random_range(0..600_000))).collect();
         let mdm = |at: u64| at + jumps.iter().filter(|(when, _)| *when <= at).map(|(_, by)| by).sum::<u64>();
-        // The old leader's clock knows no jump of its successor's.
+        // The old leader's clock does not include its successor's jumps.
         let stamp = |made: u64| match made.checked_sub(replaced) {
             Some(since) if since < goes_on => (1, mdm(replaced) + since),
             Some(_) => (2, mdm(made)),
@@ -152,7 +154,7 @@ mod tests {
         let (mut due, mut made) = (1_000, 0);
         for now in (0..end).step_by(100) {
             if now >= due && made < cut {
-                // Made up to the longest delay ago, in order.
+                // Timestamps arrive in order, delayed by up to `STAMP_DELAY`.
                 made = made.max(now.saturating_sub(random.random_range(0..=STAMP_DELAY.as_millis() as u64)));
                 let (term, log_time) = stamp(made);
                 follower.observe(term, LogTime(log_time), at(now));
@@ -167,7 +169,7 @@ mod tests {
                 last = now;
             }
             if random.random_bool(0.2) {
-                // The client has any of the tokens that were issued to it so far, the newest one mostly.
+                // The client presents any token issued so far, usually the newest.
                 let newest = now.min(revoked);
                 let when = if random.random_bool(0.7) { newest } else { random.random_range(0..=newest) };
                 sessions.extend(open(&issued(mdm(when)), &map, heard));
@@ -189,7 +191,7 @@ mod tests {
             longest = longest.max(overrun);
         }
         assert!(longest > bound / 2, "only {longest} ms: the test tries nothing");
-        // It takes a jump of the successor's time that the old leader's makes up for before the server is cut off.
+        // Needs many runs: the old leader must catch up with a jump of its successor's time before the partition.
         let broken = |planted, limit| {
             let life = |run| overrun(&mut ChaCha8Rng::seed_from_u64(seed.wrapping_add(run)), planted);
             (0..20 * RUNS).any(|run| life(run) > limit)

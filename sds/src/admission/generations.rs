@@ -7,21 +7,21 @@ use std::collections::HashMap;
 
 use pflex_proto::ids::{Generation, SdcId, VolumeId};
 
-/// Newest generations.
+/// The newest generation of each (SDC, volume).
 #[derive(Debug, Default)]
 pub(crate) struct Generations {
     newest: HashMap<(SdcId, VolumeId), Generation>,
 }
 
-/// A session that may not be opened.
+/// The error for a session whose generation is not the newest.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Superseded;
 
 impl Generations {
-    /// Takes a new session's generation; true if it retires older ones.
+    /// Registers a new session's generation. Returns `true` if it supersedes all earlier ones.
     ///
     /// # Errors
-    /// [`Superseded`]: it is lower than the newest, or equal to that of another process (a clone, S9).
+    /// [`Superseded`] if the generation is lower than the newest, or equal but from another process (a cloned SDC, S9).
     pub(crate) fn open(&mut self, sdc: SdcId, volume: VolumeId, generation: Generation) -> Result<bool, Superseded> {
         match self.newest.get(&(sdc, volume)) {
             Some(newest) if *newest == generation => Ok(false),
@@ -33,12 +33,12 @@ impl Generations {
         }
     }
 
-    /// Volumes that are deleted; their ids are never given out again.
+    /// Drops the entries of deleted volumes, whose ids are never reused.
     pub(crate) fn forget_volumes(&mut self, deleted: &impl Fn(VolumeId) -> bool) {
         self.newest.retain(|(_, volume), _| !deleted(*volume));
     }
 
-    /// Whether no newer generation was opened since.
+    /// Returns whether `generation` is still the newest.
     pub(crate) fn is_newest(&self, sdc: SdcId, volume: VolumeId, generation: Generation) -> bool {
         self.newest.get(&(sdc, volume)) == Some(&generation)
     }

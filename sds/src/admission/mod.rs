@@ -1,12 +1,12 @@
-//! Who may do which IO: sessions, tokens, generations. Pure: time, map and secrets come in as arguments.
+//! IO admission: sessions, tokens and generations. Pure: time, map and secrets are arguments.
 //!
-//! A request is admitted if its MAC opens under its session's key, its sequence is higher than the session's last, its
-//! session is of the newest generation of that SDC and volume (S9), and its token still allows it ([`Authority::allows`],
-//! asked again when a read's data is fetched, S20). A session opens only with a token that what was last heard from the MDM
-//! can place, which bounds a revocation that this server does not hear of ([`freshness`]). In a session of a volume in
-//! per-io mode each request brings a token that is for it alone and is used up by it ([`used`], S21).
+//! A request is admitted if its MAC verifies under its session's key, its sequence number is higher than the session's
+//! last, its session has the newest generation of that SDC and volume (S9), and its token still allows it
+//! ([`Authority::allows`], checked again after a read's data is fetched, S20). A session opens only if the token is
+//! consistent with a recent MDM timestamp, which bounds the delay of a revocation that this server misses
+//! ([`freshness`]). In per-io mode, each request carries its own single-use token ([`used`], S21).
 //!
-//! What is refused for its token's sake is counted by sender ([`refused`]).
+//! Requests rejected for a bad token are counted per sender ([`refused`]).
 //!
 //! **Invariant (I6):** no IO executes without a valid token, and none twice.
 

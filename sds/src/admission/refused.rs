@@ -1,38 +1,38 @@
-//! Tokens and requests that were refused for what is wrong with them: counted by kind and by who sent them. Pure.
+//! Counts rejected tokens and requests by reason and sender. Pure.
 //!
-//! A source is an address and the SDC that its greeting named; nobody has proven that name, so somebody who forges can use
-//! any. The table is therefore bounded: sources beyond [`MAX_SOURCES`] between two reports are counted as one.
+//! A source is an address and the SDC id from its handshake. That id is not authenticated, so an attacker can use any.
+//! The table is therefore bounded: sources beyond [`MAX_SOURCES`] between two reports share one counter.
 //!
-//! Only what cannot be an honest race counts as a sign of an attack: a client whose lease ran out, or was revoked under it,
-//! meets that when it comes back from an outage. An SDC that has been replaced by a newer life of itself is refused by its
-//! generation (S9) and counts as nothing here.
+//! Only rejections that no legitimate race can cause indicate an attack: a client returning from an outage may well
+//! present an expired or revoked token. An SDC superseded by its own restart is rejected by its generation (S9) and is
+//! not counted here.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use pflex_proto::{data::RefusalCode, ids::SdcId, pb};
 
-/// Sources told apart between two reports, by each device: an office full of broken clients. 64 devices of a server have
-/// 16,384 at most, some 100 bytes each.
+/// Maximum distinct sources per device between two reports; enough for many misconfigured clients. A server with 64
+/// devices has at most 16,384, of about 100 bytes each.
 const MAX_SOURCES: usize = 256;
 
 /// What is wrong with a token, or with a request under one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flaw {
-    /// Its signature or MAC does not match, or it is no token at all: forged or altered.
+    /// The signature or MAC does not match, or the token is malformed.
     Forged,
-    /// Its end has come.
+    /// The token has expired.
     Expired,
-    /// The volume's epoch was raised since.
+    /// The volume's epoch was raised after the token was issued.
     Revoked,
-    /// The request came before.
+    /// The request or per-IO token was seen before.
     Replayed,
-    /// It is another client's, another process's, another volume's or another cluster's.
+    /// The token belongs to another client, process, volume or cluster.
     Foreign,
-    /// Signed with a generation of the secret that this server does not have: too old, too new, or made up.
+    /// Signed with a secret that this server does not have: too old, too new, or made up.
     UnknownKey,
 }
 
-/// A refusal: what the client is told, and what is wrong with its token, if that is why.
+/// A rejection: the error for the client, and the token's flaw if that was the cause.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Refused {
     pub(crate) code: RefusalCode,
@@ -41,28 +41,28 @@ pub(crate) struct Refused {
 }
 
 impl Refused {
-    /// For something wrong with the token.
+    /// Creates a rejection caused by a bad token.
     pub(crate) fn flawed(flaw: Flaw, code: RefusalCode, why: impl Into<String>) -> Self {
         Self { code, why: why.into(), flaw: Some(flaw) }
     }
 }
 
-/// For anything else.
+/// Creates a rejection that is not caused by a bad token.
 impl From<(RefusalCode, String)> for Refused {
     fn from((code, why): (RefusalCode, String)) -> Self {
         Self { code, why, flaw: None }
     }
 }
 
-/// Who sent them.
+/// The sender of a rejected request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Source {
-    /// As it greeted.
+    /// The unauthenticated id from the handshake.
     pub(crate) sdc: SdcId,
     pub(crate) address: IpAddr,
 }
 
-/// How many, by kind.
+/// Rejection counts by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Flaws {
     pub(crate) forged: u64,
@@ -87,7 +87,7 @@ impl Flaws {
     }
 }
 
-/// As the MDM is told: without an address if the sources were not told apart.
+/// Converts one source's counts into the report for the MDM. The shared counter has no address.
 pub(crate) fn told((source, flaws): (Option<Source>, Flaws)) -> pb::BadTokens {
     let Flaws { forged, expired, revoked, replayed, foreign, unknown_key } = flaws;
     pb::BadTokens {
@@ -102,7 +102,7 @@ pub(crate) fn told((source, flaws): (Option<Source>, Flaws)) -> pb::BadTokens {
     }
 }
 
-/// What one device refused since its last report.
+/// One device's rejections since its last report.
 #[derive(Debug, Default)]
 pub(crate) struct BadTokens {
     by_source: BTreeMap<Source, Flaws>,
@@ -110,7 +110,7 @@ pub(crate) struct BadTokens {
 }
 
 impl BadTokens {
-    /// One more; without a source if its address is not known any more.
+    /// Counts one rejection. `source` is `None` if the sender's address is not known any more.
     pub(crate) fn note(&mut self, source: Option<Source>, flaw: Flaw) {
         let room = self.by_source.len() < MAX_SOURCES;
         match source {
@@ -121,7 +121,7 @@ impl BadTokens {
         }
     }
 
-    /// All of them, those of sources that were not told apart without one; the count begins anew.
+    /// Returns and resets all counts. The shared counter has `None` as its source.
     pub(crate) fn take(&mut self) -> Vec<(Option<Source>, Flaws)> {
         let others = std::mem::take(&mut self.others);
         let known = std::mem::take(&mut self.by_source).into_iter().map(|(source, flaws)| (Some(source), flaws));

@@ -15,14 +15,14 @@ use super::{
     used::UsedTokens,
 };
 
-/// Sessions one connection may hold: an SDC has one for each volume it uses.
+/// Maximum sessions per connection. An SDC has one for each volume it uses.
 const MAX_SESSIONS_PER_CONNECTION: usize = 8192;
 
-/// A data-plane connection of this device, never reused.
+/// The id of a data-plane connection of this device; never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct ConnectionId(pub(crate) u64);
 
-/// Sessions are numbered for all connections, and belong to one.
+/// Session ids are unique across connections, but a session is valid only on its own connection.
 type SessionKeyed = (ConnectionId, SessionId);
 
 #[derive(Debug)]
@@ -33,21 +33,21 @@ struct Session {
     authority: Authority,
     key: SessionKey,
     last_sequence: u64,
-    /// Ends with the first request in this one.
+    /// The session that this one renews, which is closed at this one's first request.
     replaces: Option<SessionId>,
 }
 
-/// A session that was opened.
+/// The result of opening a session.
 #[derive(Debug)]
 pub(crate) struct Opened {
-    /// Its number.
+    /// The new session's id.
     pub(crate) session: SessionId,
-    /// Older generations of this SDC and volume are void: what they queued must be ordered or discarded before the
-    /// answer goes out (S9).
+    /// Set if older generations of this SDC and volume were superseded. Their queued requests must be ordered or
+    /// discarded before the reply is sent (S9).
     pub(crate) retires: Option<(SdcId, VolumeId)>,
 }
 
-/// All of them.
+/// The session table of one device.
 #[derive(Debug)]
 pub(crate) struct Sessions {
     cluster: ClusterId,
@@ -72,15 +72,15 @@ impl Sessions {
         }
     }
 
-    /// The secrets that tokens are verified with, as the MDM gave them.
+    /// Installs the secrets from the MDM with which tokens are verified.
     pub(crate) fn set_secrets(&mut self, secrets: Vec<Secret>) {
         self.secrets = secrets;
     }
 
-    /// Opens a session of `sdc`, whose greeting named `process`. `nonce` must be fresh and random.
+    /// Opens a session for the `sdc` and `process` named in the handshake. `nonce` must be fresh and random.
     ///
     /// # Errors
-    /// Why not; an unknown signing key is `NotReady`, because the keys are being fetched (S21).
+    /// The reason for the rejection. An unknown signing key gives `NotReady`, because the keys are being fetched (S21).
     pub(crate) fn open(
         &mut self,
         connection: ConnectionId,
@@ -127,11 +127,12 @@ impl Sessions {
         Ok(Opened { session, retires: retires.then_some((sdc, request.volume)) })
     }
 
-    /// Admits a request whose MAC `opens` under the key it is given: authentic, in sequence, newest generation, allowed
-    /// by its token, or by the token it `brings` for the operation of this id (S21). Returns whose it is and by what right.
+    /// Admits a request that is authentic, in sequence, of the newest generation, and allowed by its token. `opens`
+    /// verifies the request's MAC under the given key. `brings` is the per-IO token and operation id, if any (S21).
+    /// Returns the SDC and the authorisation used.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason for the rejection.
     pub(crate) fn admit(
         &mut self,
         connection: ConnectionId,
@@ -173,13 +174,13 @@ impl Sessions {
         Ok(admitted)
     }
 
-    /// Nothing of these volumes will be opened any more: they are deleted.
+    /// Drops the sessions and generations of deleted volumes.
     pub(crate) fn forget_volumes(&mut self, deleted: &impl Fn(VolumeId) -> bool) {
         self.open.retain(|_, session| !deleted(session.volume));
         self.generations.forget_volumes(deleted);
     }
 
-    /// A connection is gone with all its sessions.
+    /// Closes all sessions of a connection.
     pub(crate) fn close(&mut self, connection: ConnectionId) {
         self.open.retain(|(owner, _), _| *owner != connection);
     }

@@ -1,8 +1,9 @@
-//! Tokens of per-io mode that were used at this device in this life (S21).
+//! Replay protection for per-IO tokens: the tokens used at this incarnation of the device (S21).
 //!
-//! A token names the device's incarnation, which rises durably with every start, so what a start forgets is void. Tokens are kept
-//! until they have expired: a minute of operations. Who would use up the room for them leaves as much as it takes: the dynamic
-//! threshold of shared buffers (Choudhury and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998) with a factor of one.
+//! A token names the device's incarnation, which increases durably at every start, so tokens forgotten in a restart are
+//! invalid anyway. Tokens are kept until they expire, which means a minute of operations. No SDC may hold more entries
+//! than remain free: the dynamic threshold for shared buffers (Choudhury and Hahne, IEEE/ACM Transactions on Networking
+//! 6(2), 1998) with a factor of one.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -17,18 +18,18 @@ use super::{
     refused::{Flaw, Refused},
 };
 
-/// Tokens kept: 16,000 operations a second for a minute, some 50 MiB.
+/// Maximum tokens kept: 16,000 operations a second for a minute, about 50 MiB.
 const MAX_USED: usize = 1 << 20;
-/// Kept for so long after they expired: the time that is heard may seem to step back by the granule of its stamps.
+/// Retention after expiry, because log time may appear to step back by the granularity of the MDM's timestamps.
 const MARGIN_MS: u64 = 1_000;
 
-/// See the module.
+/// The per-IO tokens that were used and have not expired.
 #[derive(Debug)]
 pub(super) struct UsedTokens {
     ids: HashSet<TokenId>,
     /// In the order of their use, which is nearly that of their expiry.
     order: VecDeque<(LogTime, TokenId, SdcId)>,
-    /// How many of these are whose; none has 0.
+    /// The number of entries per SDC; never zero.
     by_sdc: HashMap<SdcId, usize>,
     room: usize,
 }
@@ -40,10 +41,10 @@ impl Default for UsedTokens {
 }
 
 impl UsedTokens {
-    /// Uses a token up.
+    /// Marks a token as used.
     ///
     /// # Errors
-    /// When it was used before; `Busy` when its SDC has as many here as there is room left for everybody.
+    /// If the token was used before; `Busy` if its SDC already holds as many entries as remain free.
     pub(super) fn take(&mut self, token: &Token, heard: Option<Heard>) -> Result<(), Refused> {
         self.prune(heard);
         if self.ids.contains(&token.id) {
