@@ -1,5 +1,5 @@
-//! A byte buffer whose first byte lies on a 4 KiB boundary, as direct IO wants it, without `unsafe`: it allocates one
-//! alignment more than asked and starts at the first aligned byte.
+//! A byte buffer aligned to 4 KiB, as direct IO requires. To avoid `unsafe`, it allocates 4 KiB extra and starts at the
+//! first aligned byte.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ pub struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// Room for `capacity` bytes, rounded up to whole blocks.
+    /// Creates an empty buffer for `capacity` bytes, rounded up to whole blocks.
     pub fn with_capacity(capacity: usize) -> Self {
         let mut storage: Vec<u8> = Vec::with_capacity(capacity.next_multiple_of(ALIGNMENT) + ALIGNMENT);
         let start = storage.as_ptr().align_offset(ALIGNMENT);
@@ -22,7 +22,7 @@ impl AlignedBuffer {
         Self { storage, start }
     }
 
-    /// A copy of `bytes`, padded with zeros to whole blocks.
+    /// Returns a copy of `bytes`, padded with zeros to whole blocks.
     pub fn padded(bytes: &[u8]) -> Self {
         let mut buffer = Self::with_capacity(bytes.len());
         buffer.extend(bytes);
@@ -30,10 +30,10 @@ impl AlignedBuffer {
         buffer
     }
 
-    /// Appends.
+    /// Appends `bytes`.
     ///
     /// # Panics
-    /// If the capacity is exceeded: the caller summed the sizes before.
+    /// If the capacity is exceeded; the caller must size the buffer in advance.
     pub fn extend(&mut self, bytes: &[u8]) {
         assert!(
             bytes.len() <= self.storage.capacity() - self.storage.len(),
@@ -47,22 +47,22 @@ impl AlignedBuffer {
         self.storage.resize(self.start + self.len().next_multiple_of(ALIGNMENT), 0);
     }
 
-    /// Bytes in it.
+    /// Returns the length in bytes.
     pub const fn len(&self) -> usize {
         self.storage.len() - self.start
     }
 
-    /// Whether nothing is in it.
+    /// Returns whether the buffer is empty.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The bytes.
+    /// Returns the contents.
     pub fn as_slice(&self) -> &[u8] {
         &self.storage[self.start..]
     }
 
-    /// The bytes, to fill in what is known last (checksums).
+    /// Returns the contents mutably, for fields that are filled in last, such as checksums.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.storage[self.start..]
     }

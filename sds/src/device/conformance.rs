@@ -1,4 +1,4 @@
-//! What every [`Device`] must do; each implementation's tests call [`check`].
+//! The conformance suite for [`Device`]; each implementation's tests call [`check`].
 
 use std::sync::{Arc, mpsc};
 
@@ -9,7 +9,7 @@ use super::{ALIGNMENT, AlignedBuffer, Device, DeviceError, Op, read_now, run};
 /// Runs the whole suite on a device of at least 4 MiB whose content may be overwritten.
 ///
 /// # Panics
-/// At the first difference from what a device must do.
+/// At the first violation of the [`Device`] contract.
 pub fn check(device: &Arc<dyn Device>) {
     reads_return_what_was_written(device.as_ref());
     pieces_are_written_one_after_the_other(device.as_ref());
@@ -107,11 +107,11 @@ fn many_operations_complete_once_each(device: &Arc<dyn Device>) {
     }
 }
 
-/// They may take different ways to the disk, in the same bytes and side by side.
+/// Checks that direct (large) and buffered (small) IO stay coherent on overlapping and adjacent ranges.
 fn large_and_small_ones_see_each_other(device: &Arc<dyn Device>) {
     const LARGE: usize = 256 << 10;
     let base = device.capacity() - (2 << 20);
-    // Each thread has every fourth stretch for itself; between two large ones of others it writes blocks.
+    // Each thread owns every fourth range, so its small writes land next to other threads' large ones.
     let workers = (0..4_u64).map(|worker| {
         let device = Arc::clone(device);
         std::thread::spawn(move || {

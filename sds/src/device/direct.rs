@@ -1,11 +1,11 @@
-//! Large reads and writes of a data file, past the page cache.
+//! Direct IO for large reads and writes of a data file.
 //!
-//! Finding pages for a megabyte, copying it there and writing it back costs several times the processor time of the IO itself, and
-//! pushes out what is read often. So large writes go straight to the disk, and so does a large read whose first block is not cached.
-//! A place that is read again goes through the cache, and stays there.
+//! Allocating pages for a megabyte, copying it there and writing it back costs several times the CPU time of the IO
+//! itself, and evicts hot data. Large writes therefore bypass the page cache, as does a large read whose first block is
+//! not cached. A range that is read again goes through the cache and stays there.
 //!
-//! **Invariant:** no write through the cache runs near a direct write. One folio of the cache can span both. If it were dirty when
-//! the direct write ends, the kernel would keep its old bytes and fail the file's next sync.
+//! **Invariant:** no buffered write runs concurrently with a nearby direct write. One page cache folio can span both.
+//! If it were dirty when the direct write ends, the kernel would keep its old bytes and fail the file's next sync.
 
 use std::{
     collections::BTreeSet,
@@ -24,20 +24,21 @@ use rustix::{
 
 use super::{ALIGNMENT, AlignedBuffer, total};
 
-/// A direct operation occupies a thread until the disk has done it. Smaller ones would leave a distant disk idle.
+/// Minimum size for direct IO. Each operation blocks a thread, so smaller ones would leave a high-latency disk idle.
 const LEAST_BYTES: u64 = 256 << 10;
-/// No folio is larger, and each is aligned to its size. Other processors may have pages of 64 KiB, and 2,048 of them in a folio.
+/// The range that one lock covers: the largest folio, and folios are aligned to their size. Other architectures may
+/// have 64 KiB pages, and 2,048 of them in a folio.
 const REGION_BYTES: u64 = if cfg!(target_arch = "x86_64") { 2 << 20 } else { 128 << 20 };
-/// Regions share these locks. With so many, a write rarely waits for one in another region.
+/// The number of locks that regions share; enough that writes to different regions rarely contend.
 const LOCKS: usize = 256;
 
-/// See the module.
+/// The direct IO path of one data file.
 pub(super) struct Direct {
-    /// None where the file system has no direct IO.
+    /// `None` if the file system does not support direct IO.
     file: Option<File>,
-    /// For looks at the cache; it has no readahead.
+    /// A descriptor without readahead, for probing the page cache.
     probe: File,
-    /// Direct writes share the lock of a region, and a write through the cache has it alone.
+    /// Direct writes take a region's lock shared; buffered writes take it exclusively.
     locks: [RwLock<()>; LOCKS],
 }
 
@@ -54,7 +55,7 @@ impl Direct {
         Ok(Self { file, probe, locks: [const { RwLock::new(()) }; LOCKS] })
     }
 
-    /// Writes the pieces if they are large and whole blocks; says whether it did. They still need a sync of the file.
+    /// Writes the pieces if they are large and block-aligned, and returns whether it did. A sync is still needed.
     pub(super) fn try_write(&self, offset: u64, pieces: &[Bytes]) -> io::Result<bool> {
         let length = total(pieces);
         let Some(file) = self.file_for(offset, length) else { return Ok(false) };
@@ -72,14 +73,15 @@ impl Direct {
         file.write_all_at(bytes, offset).map(|()| true)
     }
 
-    /// Runs a write of these bytes through the cache, while no direct one is under way near them.
+    /// Runs a buffered write of this range while no direct write is in flight in its regions.
     pub(super) fn between_writes<T>(&self, offset: u64, length: u64, through_cache: impl FnOnce() -> T) -> T {
         let _alone: Vec<_> =
             self.locks_of(offset, length).map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner)).collect();
         through_cache()
     }
 
-    /// Reads large, whole blocks that were not read lately. None leaves the read to the cache, also when the file is too short.
+    /// Reads a large, block-aligned range that was not read recently. Returns `None` if the caller should use a
+    /// buffered read, which includes the case that the file is too short.
     #[expect(unsafe_code, reason = "clearing the buffer first would cost as much as the read")]
     pub(super) fn try_read(&self, offset: u64, length: usize) -> io::Result<Option<BytesMut>> {
         let Some(file) = self.file_for(offset, length as u64).filter(|_| self.misses_cache(offset)) else {
@@ -92,7 +94,7 @@ impl Direct {
         let read = retry_on_intr(|| {
             pread(file, &mut buffer.spare_capacity_mut()[..length], offset).map(|(filled, _)| filled.len())
         })?;
-        // SAFETY: the buffer was empty, and the kernel has just filled so many bytes of its capacity.
+        // SAFETY: the buffer was empty, and the kernel has just filled `read` bytes of its capacity.
         unsafe { buffer.set_len(read) };
         Ok((read == length).then_some(buffer))
     }
@@ -102,14 +104,14 @@ impl Direct {
         self.file.as_ref().filter(|_| is_whole && length >= LEAST_BYTES)
     }
 
-    /// Each once and in ascending order, so that no two writes can wait for each other.
+    /// Returns a range's locks, deduplicated and in ascending order to prevent deadlock.
     fn locks_of(&self, offset: u64, length: u64) -> impl Iterator<Item = &RwLock<()>> {
         let regions = offset / REGION_BYTES..(offset + length).div_ceil(REGION_BYTES);
         let indices: BTreeSet<_> = regions.map(|region| region as usize % LOCKS).collect();
         indices.into_iter().map(|index| &self.locks[index])
     }
 
-    /// A miss makes the kernel fetch this one page. So the cache itself remembers what was read lately, for as long as it has room.
+    /// Returns whether the page is uncached. A miss makes the kernel fetch it, so the cache itself tracks recent reads.
     fn misses_cache(&self, offset: u64) -> bool {
         preadv2(&self.probe, &mut [IoSliceMut::new(&mut [0])], offset, ReadWriteFlags::NOWAIT) == Err(Errno::AGAIN)
     }
@@ -123,7 +125,7 @@ mod tests {
 
     const LARGE: usize = LEAST_BYTES as usize;
 
-    /// None where temporary files are in memory, have no direct IO, or do not say what is cached.
+    /// Returns `None` if temporary files are on tmpfs, or do not support direct IO or `RWF_NOWAIT`.
     fn on_a_disk() -> Option<(tempfile::NamedTempFile, Direct)> {
         let file = tempfile::NamedTempFile::new().unwrap();
         let direct = Direct::open(file.path()).unwrap();
@@ -155,7 +157,7 @@ mod tests {
     fn a_read_is_direct_unless_its_first_block_is_cached_and_sees_dirty_blocks() {
         let Some((file, direct)) = on_a_disk() else { return };
         let mut expected = pattern(LARGE).to_vec();
-        // A disk can be so fast that the look at the cache finds the very page that it has asked for.
+        // Retry, because a fast disk can deliver the probed page before the probe returns.
         let first_read = std::iter::repeat_with(|| {
             direct.try_write(0, &[pattern(LARGE)]).unwrap();
             file.as_file().write_all_at(&[9; ALIGNMENT], (LARGE - ALIGNMENT) as u64).unwrap();
@@ -182,7 +184,7 @@ mod tests {
             direct.between_writes(REGION_BYTES - 4096, 4096, || {
                 scope.spawn(|| done.send(direct.try_write(0, &[pattern(LARGE)]).unwrap()));
                 assert!(direct.try_write(REGION_BYTES, &[pattern(LARGE)]).unwrap());
-                // The pause only gives a write that does not wait the time to show.
+                // The timeout gives a write that wrongly skips the lock time to finish.
                 assert!(written.recv_timeout(Duration::from_millis(200)).is_err());
             });
             assert!(written.recv().unwrap());

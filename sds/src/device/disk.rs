@@ -24,7 +24,7 @@ const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// From `linux/fs.h`.
 const BLKDISCARD: Opcode = opcode::none(0x12, 119);
 
-/// What the [label](super::Label) of a raw disk depends on.
+/// The properties of a raw disk that its [label](super::Label) depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskLayout {
     /// The logical sector size.
@@ -74,18 +74,19 @@ impl ClaimedDisk {
     }
 }
 
-/// Whether the path, or the target of a symbolic link there, is a block device.
+/// Returns whether the path, or the target of a symbolic link there, is a block device.
 pub fn is_block_device(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
-/// Whether the path is a block device that could be claimed right now.
+/// Returns whether the path is a block device that could be claimed at this moment.
 pub fn is_unclaimed(path: &Path) -> bool {
     is_block_device(path) && ClaimedDisk::try_claim(path).is_ok()
 }
 
-/// Whether the path lies among device nodes, where a file would be kept in RAM: under `/dev`, or on a devtmpfs mounted elsewhere,
-/// as in a container. `/dev/shm` is a place for files. The path need not exist.
+/// Returns whether the path lies among device nodes, where a file would be kept in RAM: under `/dev` (except
+/// `/dev/shm`, which is meant for files), or on a devtmpfs mounted elsewhere, as in a container. The path need not
+/// exist.
 pub fn is_among_device_nodes(path: &Path) -> bool {
     let Ok(path) = std::path::absolute(path) else { return false };
     let Some(directory) = path.ancestors().skip(1).find_map(|ancestor| ancestor.canonicalize().ok()) else {

@@ -1,10 +1,10 @@
-//! A device that fails on demand: wraps any other and lets a test say which operation goes wrong, and how.
+//! Fault injection: wraps any device and lets a test choose which operation fails, and how.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::{Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind};
 
-/// What goes wrong.
+/// The effect of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Injected {
     /// The operation is not done and reports an error.
@@ -22,15 +22,15 @@ pub enum Injected {
 pub struct Fault {
     /// Which kind of operation.
     pub kind: OpKind,
-    /// How many matching ones pass before.
+    /// The number of matching operations to let through first.
     pub after: u32,
-    /// The bytes it has to touch; none is any.
+    /// The byte range that the operation must overlap; `None` matches any.
     pub within: Option<std::ops::Range<u64>>,
-    /// What happens.
+    /// The fault's effect.
     pub injected: Injected,
 }
 
-/// See the module.
+/// A device wrapper that injects faults on demand.
 pub struct FaultyDevice {
     inner: Arc<dyn Device>,
     faults: Mutex<Vec<Fault>>,
@@ -38,17 +38,17 @@ pub struct FaultyDevice {
 }
 
 impl FaultyDevice {
-    /// Without any fault yet.
+    /// Wraps `inner`, initially without faults.
     pub fn new(inner: Arc<dyn Device>) -> Arc<Self> {
         Arc::new(Self { inner, faults: Mutex::default(), delayed: Mutex::default() })
     }
 
-    /// Plans a fault; it strikes once.
+    /// Schedules a fault, which fires once.
     pub fn inject(&self, fault: Fault) {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).push(fault);
     }
 
-    /// Lets the delayed operations go.
+    /// Submits the delayed operations.
     pub fn release(&self) {
         for (op, done) in std::mem::take(&mut *self.delayed.lock().unwrap_or_else(PoisonError::into_inner)) {
             self.inner.submit(op, done);
@@ -76,7 +76,7 @@ impl Device for FaultyDevice {
         self.inner.capacity()
     }
 
-    /// So that allocations can be made to fail.
+    /// Always true, so that the store issues allocations, which tests can then fail.
     fn is_thin(&self) -> bool {
         true
     }

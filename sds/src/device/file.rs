@@ -1,13 +1,13 @@
-//! A device on a file or a raw block device, optionally with its first part (superblock copy and journal) in a file of
-//! its own.
+//! A device on a file or a raw block device, optionally with its front part (superblock copy and journal) in a separate
+//! file.
 //!
 //! Why two files: on a file system, data writes allocate extents, and a durable journal write to the *same* inode then
-//! has to commit those allocations too. Measured on ext4 with 1 MiB writes going on beside: 8 KiB durable appends take
-//! 1,240 us (median) in one file and 48 us in two. A raw block device has no such coupling and needs one path only.
+//! has to commit those allocations too. Measured on ext4 with concurrent 1 MiB writes: 8 KiB durable appends take 1,240
+//! us (median) with one file and 48 us with two. A raw block device has no such coupling and needs one path only.
 //!
-//! Durable writes use O_DIRECT and O_DSYNC where the file system takes them (50 us instead of 58 us for buffered write
-//! and fdatasync, and no page cache used up). Small data is buffered, so that what was just written or read is served from
-//! memory; large data mostly goes past the cache (`direct`). Durable and buffered writes never touch the same bytes.
+//! Durable writes use O_DIRECT and O_DSYNC where the file system supports them (50 us instead of 58 us for a buffered
+//! write and fdatasync, and no page cache used). Small data IO is buffered, so that recent data is served from memory;
+//! large IO mostly bypasses the cache (`direct`). Durable and buffered writes never touch the same bytes.
 
 use std::{
     fs::{File, OpenOptions},
@@ -40,24 +40,24 @@ use super::{
 const READ_THREADS: usize = 4;
 /// Threads that write data: large writes and the checkpoint. Both wait for the disk.
 const WRITE_THREADS: usize = 4;
-/// Zeros written at once while the journal region is made.
+/// The size of each write that zero-fills the journal region.
 const FILL_BYTES: usize = 1 << 20;
-/// Pieces in one vectored write; Linux takes 1,024.
+/// Maximum pieces in one vectored write; Linux allows 1,024.
 const MAX_PIECES: usize = 512;
 
-/// Where a device lives.
+/// The paths and options of a file-backed device.
 #[derive(Clone, Debug)]
 pub struct FileConfig {
     /// The file or block device.
     pub path: PathBuf,
-    /// A file for the first part of the address space (superblock copy, journal). None keeps all in `path`.
+    /// A separate file for the front of the address space (superblock copy, journal); `None` keeps it in `path`.
     pub journal_path: Option<PathBuf>,
-    /// Take space of the file system block by block as they are written, not ahead.
+    /// Allocate file system space on write instead of in advance.
     pub sparse: bool,
 }
 
 impl FileConfig {
-    /// The usual place: a regular file gets `PATH.journal` beside it, a raw block device holds all.
+    /// Returns the default layout: a regular file gets `PATH.journal` beside it; a raw block device holds everything.
     pub fn beside(path: &Path) -> Self {
         let mut journal = path.as_os_str().to_owned();
         journal.push(".journal");
@@ -65,24 +65,24 @@ impl FileConfig {
     }
 }
 
-/// See the module.
+/// A device whose IO is done by thread pools on a file or raw block device.
 pub struct FileDevice {
     files: Arc<Files>,
     journal: Lane,
     reads: Lane,
     writes: Lane,
-    /// Syncs have their own thread: one takes milliseconds and data writes go on beside it.
+    /// Syncs have their own thread, because one takes milliseconds and data writes continue meanwhile.
     syncs: Lane,
     /// Offsets and lengths for [`Device::evict_after_sync`]: at most one for each write since the last sync.
     unwanted: Mutex<Vec<(u64, u64)>>,
 }
 
 impl FileDevice {
-    /// Makes the files: the front part really written with zeros, so that no durable write ever changes an extent; the
-    /// rest sparse unless `preallocate`. On failure what was made is removed.
+    /// Creates the files and opens the device. The front part is written with zeros, so that no durable write ever
+    /// changes an extent; the rest is sparse unless `preallocate`. If creation fails, the new files are removed.
     ///
     /// # Errors
-    /// If a file exists already, or the operating system refuses.
+    /// If a file already exists, or on an operating system error.
     pub fn create(config: &FileConfig, front_bytes: u64, total_bytes: u64, preallocate: bool) -> io::Result<Self> {
         let is_block = is_block_device(&config.path);
         let mut made = Vec::new();
@@ -94,10 +94,10 @@ impl FileDevice {
         Self::open(config)
     }
 
-    /// Opens and locks. Nothing is written.
+    /// Opens and locks the device without changing its contents.
     ///
     /// # Errors
-    /// `WouldBlock` if another server has it open, or a raw disk is otherwise in use; else what the operating system says.
+    /// `WouldBlock` if another server has it open or a raw disk is otherwise in use; else the operating system's error.
     pub fn open(config: &FileConfig) -> io::Result<Self> {
         let files = Arc::new(Files::open(config)?);
         let start = |name: &str, threads| {
@@ -121,17 +121,17 @@ impl FileDevice {
         front.chain(data).for_each(|path| drop(std::fs::remove_file(path)));
     }
 
-    /// Whether durable writes bypass the page cache.
+    /// Returns whether durable writes bypass the page cache.
     pub fn is_direct(&self) -> bool {
         self.files.direct
     }
 
-    /// Another descriptor of the data file, which does not hold its lock.
+    /// Returns another descriptor of the data file, which does not hold the file's lock.
     pub(super) fn data_file(&self) -> io::Result<File> {
         self.files.data.try_clone()
     }
 
-    /// Evicts after the completion, so that no acknowledgement waits for it.
+    /// Queues a sync. Evicts cached ranges after the completion, so that no acknowledgement waits for the eviction.
     fn sync(&self, done: Completion) {
         let unwanted = std::mem::take(&mut *self.unwanted.lock().unwrap_or_else(PoisonError::into_inner));
         let files = Arc::clone(&self.files);
@@ -194,7 +194,7 @@ struct Files {
     uncached: Direct,
     /// The front part, if it has a file of its own.
     front: Option<File>,
-    /// Where durable writes to the front (or everything) go, and those to the data file.
+    /// `O_DSYNC` descriptor of the front file; `durable_data` is that of the data file.
     durable_front: Option<File>,
     durable_data: File,
     front_bytes: u64,
@@ -212,7 +212,7 @@ impl Files {
         let is_block = data.metadata()?.file_type().is_block_device();
         let disk = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
         if !is_block {
-            // Not on `data`: a read in an `io_uring` keeps that open beyond a kill, and would keep the next process out.
+            // Do not lock `data`: an `io_uring` read keeps it open after a kill, which would lock out the next process.
             lock(&durable_data)?;
         }
         if !is_block && let Err(error) = ground::own_blocks(&data) {
@@ -228,8 +228,8 @@ impl Files {
             let (durable, front_direct) = open_durable(path)?;
             (front, durable_front, direct) = (Some(file), Some(durable), front_direct);
         }
-        // A process that was killed may have left writes that only the page cache or the disk's cache has. What is read
-        // from here on may be built upon, so it has to last.
+        // A killed process may have left writes in the page cache or the disk's cache. Make them durable, because later
+        // changes may depend on what is read from here on.
         data.sync_data()?;
         front.as_ref().map_or(Ok(()), File::sync_data)?;
         let capacity = front_bytes + data_bytes;
@@ -238,7 +238,7 @@ impl Files {
         Ok(Self { data, uncached, front, durable_front, durable_data, front_bytes, capacity, direct, sparse, disk })
     }
 
-    /// The file and the offset in it of an extent, which must not straddle the two files.
+    /// Maps a device range to its file and file offset. The range must not straddle the two files.
     fn place(&self, offset: u64, length: u64) -> io::Result<(&File, u64)> {
         match &self.front {
             Some(front) if offset < self.front_bytes && offset + length <= self.front_bytes => Ok((front, offset)),
@@ -260,18 +260,18 @@ impl Files {
             Op::Write { offset, data } => self.write(offset, &data)?,
             Op::WriteMany { writes } => {
                 writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?;
-                // Each handle is told of a failed writeback once, and the syncs of `data` must not miss it.
+                // Each open file sees a writeback error once, so use another one: the syncs of `data` must not miss it.
                 write_back(&self.durable_data)?;
             }
             Op::WriteDurable { offset, data } => self.write_durable(offset, &data)?,
             Op::Sync => {
-                // Only data needs it; the front is written durably or not at all.
+                // Only the data file needs a sync; all writes to the front file are durable.
                 self.data.sync_data()?;
             }
             Op::Allocate { offset, length } => {
                 let (file, at) = self.place(offset, length)?;
                 match fallocate(file, FallocateFlags::KEEP_SIZE, at, length) {
-                    // Who cannot promise space finds out when it writes.
+                    // Without `fallocate` support, lack of space shows only on write.
                     Ok(()) | Err(Errno::OPNOTSUPP) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -283,7 +283,7 @@ impl Files {
                     _ => fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length),
                 };
                 match discarded {
-                    // A file system or disk that cannot keeps the bytes: a discard is only a hint.
+                    // A discard is only a hint, so lack of support is not an error.
                     Ok(()) | Err(Errno::OPNOTSUPP) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -311,7 +311,7 @@ impl Files {
         self.uncached.between_writes(at, length, || write_pieces(file, at, data))
     }
 
-    /// The kernel drops only clean pages, so this cannot lose a later write. A failure costs nothing but memory.
+    /// Drops a range from the page cache. Only clean pages go, so no later write is lost; a failure only wastes memory.
     fn evict(&self, offset: u64, length: u64) {
         if let Ok((file, at)) = self.place(offset, length) {
             let _ = fadvise(file, at, NonZeroU64::new(length), Advice::DontNeed);
@@ -339,7 +339,7 @@ fn read_cached(file: &File, offset: u64, length: usize) -> io::Result<BytesMut> 
     Ok(Bytes::from(buffer).into())
 }
 
-/// Vectored, so that a run of blocks from many messages is one system call.
+/// Writes the pieces with vectored IO, so that a run of blocks from many messages takes one system call.
 fn write_pieces(file: &File, mut offset: u64, pieces: &[Bytes]) -> io::Result<()> {
     for group in pieces.chunks(MAX_PIECES) {
         let slices: Vec<_> = group.iter().map(|piece| IoSlice::new(piece)).collect();
@@ -372,7 +372,7 @@ fn lock(file: &File) -> io::Result<()> {
     flock(file, FlockOperation::NonBlockingLockExclusive).map_err(io::Error::from)
 }
 
-/// A second handle whose writes are durable when they return, direct if the file system can.
+/// Opens a descriptor whose writes are durable on return. Also returns whether it uses direct IO.
 fn open_durable(path: &Path) -> io::Result<(File, bool)> {
     let open = |flags| OpenOptions::new().write(true).custom_flags(flags).open(path);
     // `OFlags::DSYNC` of rustix 1.1 is O_SYNC.
@@ -422,7 +422,7 @@ fn create_files(
         }
     }
     data.sync_all()?;
-    // The names must last as long as the bytes.
+    // Sync the directories, so that the new file names are durable too.
     for path in made.iter() {
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(parent)?.sync_all()?;
@@ -445,7 +445,7 @@ fn fill(file: &mut File, bytes: u64) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// O_SYNC holds O_DSYNC and one bit more, which makes each journal write wait for the inode's time stamps as well.
+    /// O_SYNC is O_DSYNC plus one bit, which would make each journal write wait for the inode's timestamps as well.
     #[test]
     fn a_durable_write_waits_for_its_data_only() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,13 +1,13 @@
-//! What a device lies on, and whether space that it has there stays its own.
+//! Detects thin-provisioned and copy-on-write backing storage, on which allocated space is not guaranteed.
 //!
-//! The store takes space before it acknowledges a write, and counts on that what has space can be written again: its journal, its
-//! checkpoints and every overwrite do. Where that may fail, a full file system or a full pool of thin volumes takes the device
-//! out of service. So no new device is made there unless its configuration says so (`allow_thin`); one that is there already is
-//! opened, with a warning.
+//! The store allocates space before it acknowledges a write, and assumes that allocated space can be rewritten; the
+//! journal, checkpoints and all overwrites depend on that. Where it does not hold, a full file system or thin pool
+//! takes the device out of service. A new device is therefore created there only with `allow_thin`; an existing one is
+//! opened with a warning.
 //!
-//! btrfs writes in place what is marked so before it has data, which new device files are. Blocks that a copy of the file shares
-//! with it (`cp` makes such copies on XFS and btrfs) are the copy's too until they are written, which then takes new space; on XFS
-//! each opening takes that space at once.
+//! btrfs overwrites a file in place if it was marked NOCOW while empty, as new device files are. Blocks shared with a
+//! reflink copy (which `cp` makes on XFS and btrfs) need new space when written; on XFS, every open unshares them up
+//! front.
 
 use std::{
     fs::File,
@@ -27,12 +27,12 @@ const XFS: u64 = 0x5846_5342;
 const ZFS: u64 = 0x2fc1_2fc1;
 const BCACHEFS: u64 = 0xca45_1a4e;
 
-/// Why space that a device has may not be its own.
+/// Why overwriting a device's allocated space may fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Doubt {
-    /// The file system writes elsewhere what is overwritten.
+    /// The named file system is copy-on-write.
     Copies(&'static str),
-    /// The disk is a volume of this kind, which has space only as its pool has.
+    /// The disk is a thin volume of the named kind, which depends on free space in its pool.
     Thin(&'static str),
 }
 
@@ -53,7 +53,7 @@ impl std::fmt::Display for Doubt {
     }
 }
 
-/// Of a file in a file system with this magic number, which may be marked to be written in place.
+/// Classifies a file by its file system's magic number. `in_place`: the file is marked NOCOW.
 const fn of_file_system(magic: u64, in_place: bool) -> Option<Doubt> {
     match magic {
         BTRFS if !in_place => Some(Doubt::Copies("btrfs")),
@@ -63,8 +63,8 @@ const fn of_file_system(magic: u64, in_place: bool) -> Option<Doubt> {
     }
 }
 
-/// Of a block device with this name in the kernel, on device-mapper volumes with these names. LVM calls the inner volume of its
-/// thin pools `-tpool`, and of those that compress `-vpool`.
+/// Classifies a block device by its kernel name and the names of the device-mapper volumes beneath it. LVM gives the
+/// inner volume of a thin pool the suffix `-tpool`, and that of a compressing pool `-vpool`.
 fn of_disk<'a>(name: &str, mut beneath: impl Iterator<Item = &'a str>) -> Option<Doubt> {
     if name.strip_prefix("zd").is_some_and(|number| number.starts_with(|first: char| first.is_ascii_digit())) {
         return Some(Doubt::Thin("a volume of ZFS"));
@@ -73,10 +73,10 @@ fn of_disk<'a>(name: &str, mut beneath: impl Iterator<Item = &'a str>) -> Option
     beneath.any(pool).then_some(Doubt::Thin("a thin volume of LVM"))
 }
 
-/// Of a device file or a raw disk that is there.
+/// Returns why space may not be guaranteed on an existing device file or raw disk; `None` if no risk is known.
 ///
 /// # Errors
-/// What the operating system says.
+/// The operating system's error.
 pub fn of_device(path: &Path) -> io::Result<Option<Doubt>> {
     let file = File::open(path)?;
     let metadata = file.metadata()?;
@@ -85,7 +85,7 @@ pub fn of_device(path: &Path) -> io::Result<Option<Doubt>> {
     }
     let number = metadata.rdev();
     let system = Path::new("/sys/dev/block").join(format!("{}:{}", major(number), minor(number)));
-    // Without /sys nothing is known, and nothing is doubted.
+    // Without /sys nothing can be detected, so assume no risk.
     let Ok(system) = system.canonicalize() else { return Ok(None) };
     let name = system.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let slaves = std::fs::read_dir(system.join("slaves")).into_iter().flatten().flatten();
@@ -94,17 +94,16 @@ pub fn of_device(path: &Path) -> io::Result<Option<Doubt>> {
     Ok(of_disk(&name, names.iter().map(String::as_str)))
 }
 
-/// Of device files that are to be made in a directory.
+/// Like [`of_device`], for device files that are to be created in `directory`.
 ///
 /// # Errors
-/// What the operating system says.
+/// The operating system's error.
 pub fn of_new_file_in(directory: &Path) -> io::Result<Option<Doubt>> {
-    // They are marked there.
+    // New device files are marked NOCOW.
     Ok(of_file_system(magic(&File::open(directory)?)?, true))
 }
 
-/// Has a new file written in place, where that is to be asked for and it is empty. It is no error if it cannot be: whoever opens
-/// the device then says so.
+/// Marks a new, empty file NOCOW on btrfs. A failure is ignored here, because opening the device reports it.
 pub(super) fn in_place(file: &File) {
     if magic(file).is_ok_and(|magic| magic == BTRFS)
         && let Ok(flags) = ioctl_getflags(file)
@@ -117,15 +116,15 @@ fn is_in_place(file: &File) -> bool {
     ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::NOCOW))
 }
 
-/// Takes space of its own for what a copy of the file shares with it.
+/// Unshares the blocks that a file on XFS shares with reflink copies.
 ///
 /// # Errors
-/// If there is not enough, above all.
+/// The operating system's error, usually lack of space.
 pub(super) fn own_blocks(file: &File) -> io::Result<()> {
     if magic(file)? != XFS {
         return Ok(());
     }
-    // Only where there is data: elsewhere this would fill holes.
+    // Unshare only ranges with data, because unsharing a hole would allocate it.
     let mut from = 0;
     loop {
         let start = match seek(file, SeekFrom::Data(from)) {
@@ -143,7 +142,7 @@ pub(super) fn own_blocks(file: &File) -> io::Result<()> {
 }
 
 fn magic(file: &File) -> io::Result<u64> {
-    // Its type differs between architectures, and 32 bits are meant.
+    // The type of `f_type` differs between architectures; the magic number has 32 bits.
     #[allow(clippy::unnecessary_cast, clippy::cast_sign_loss, reason = "see above")]
     Ok(fstatfs(file)?.f_type as u64 & 0xffff_ffff)
 }
@@ -157,7 +156,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A file system of its own; none without root, or without its program.
+    /// A loop-mounted scratch file system. Needs root and the `mkfs` program.
     struct Mounted(tempfile::TempDir);
 
     impl Mounted {
@@ -182,7 +181,7 @@ mod tests {
             self.0.path().join("fs").join(name)
         }
 
-        /// Until nothing fits in.
+        /// Fills the file system.
         fn fill(&self) {
             let file = File::create(self.path("filler")).unwrap();
             let mut at = 0;
@@ -201,7 +200,7 @@ mod tests {
         }
     }
 
-    /// A device with 64 MiB of data.
+    /// Creates a device with 64 MiB of data.
     fn device(path: &Path) -> FileConfig {
         let config = FileConfig::beside(path);
         drop(FileDevice::create(&config, MIB, 100 * MIB, false).unwrap());
@@ -213,7 +212,7 @@ mod tests {
 
     fn overwrite(path: &Path) -> io::Result<()> {
         let file = File::options().write(true).open(path)?;
-        // A little: a full btrfs looks for space before it writes in place, which takes a while each time.
+        // Write little: a full btrfs searches for space before each in-place write, which is slow.
         file.write_all_at(&vec![8; 8 * MIB as usize], 0)?;
         file.sync_all()
     }

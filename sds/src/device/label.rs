@@ -38,10 +38,10 @@ pub struct Label {
 }
 
 impl Label {
-    /// What a new store leaves free at the end of a disk, for the backup GPT.
+    /// The bytes that a new store leaves free at the end of a disk, for the backup GPT.
     pub const TAIL_BYTES: u64 = 32 << 10;
 
-    /// For a device whose store takes the first `used_bytes`; `None` unless it is a raw disk. The disk's GUID is `id`.
+    /// Builds the label, with GUID `id`, for a store in the first `used_bytes`. Returns `None` unless on a raw disk.
     pub fn of(device: &dyn Device, used_bytes: u64, id: Uuid) -> Option<Self> {
         Some(Self::new(device.disk_layout()?, device.capacity(), used_bytes, id))
     }
@@ -65,7 +65,7 @@ impl Label {
         Self { head: disk.primary(&entry), rest }
     }
 
-    /// Copies its part of the disk's first block into that block, which it shares with the superblock.
+    /// Copies the label's part of the disk's first block into `block`, which also holds the superblock.
     pub fn fill_first_block(&self, block: &mut [u8]) {
         let end = self.head.len().min(ALIGNMENT);
         block[MBR_TABLE_AT..end].copy_from_slice(&self.head[MBR_TABLE_AT..end]);
@@ -74,7 +74,7 @@ impl Label {
     /// Writes and syncs everything after the first block. Blocks the thread.
     ///
     /// # Errors
-    /// Those of the device.
+    /// The device's error.
     pub fn write_rest(mut self, device: &dyn Device) -> Result<(), DeviceError> {
         let head = (self.head.len() > ALIGNMENT).then(|| (ALIGNMENT as u64, self.head.split_off(ALIGNMENT)));
         for (offset, bytes) in head.into_iter().chain(self.rest) {
@@ -104,7 +104,7 @@ impl Gpt {
         self.backup_sector() * self.sector_bytes
     }
 
-    /// One partition of type 0xEE over the whole disk, as far as an MBR can count.
+    /// Returns an MBR with one partition of type 0xEE that covers as much of the disk as an MBR can address.
     fn protective_mbr(&self) -> Vec<u8> {
         let mut mbr = vec![0; MBR_TABLE_AT];
         mbr.extend([0, 0, 2, 0, 0xee, 0xff, 0xff, 0xff]);
@@ -115,7 +115,7 @@ impl Gpt {
         mbr
     }
 
-    /// The `pflex` partition, which reaches to the last usable sector.
+    /// Returns the entry of the `pflex` partition, which extends to the last usable sector.
     fn entry(&self, id: Uuid) -> Vec<u8> {
         let mut entry = [PARTITION_TYPE.to_bytes_le(), id.to_bytes_le()].concat();
         let (first, last, attributes) = (PARTITION_START / self.sector_bytes, self.backup_sector() - 1, 0);

@@ -1,5 +1,5 @@
-//! A bounded queue of jobs and the threads that work on it. One lane per kind of IO, so that a burst of reads never
-//! delays a journal write.
+//! A thread pool with a bounded job queue. Each kind of IO has its own, so that a burst of reads never delays a journal
+//! write.
 
 use std::{
     collections::VecDeque,
@@ -10,7 +10,7 @@ use std::{
 
 use super::{Completion, DeviceError, Op};
 
-/// Jobs that may wait in one lane. The store keeps far fewer in flight; this only bounds a misbehaving owner.
+/// Maximum queued jobs per pool. The store keeps far fewer in flight; this only bounds a misbehaving caller.
 const QUEUE_JOBS: usize = 4096;
 
 pub(super) type Job = (Op, Completion);
@@ -24,7 +24,7 @@ struct Queue {
 struct State {
     jobs: VecDeque<Job>,
     closed: bool,
-    /// Threads that wait for a job, and owners that wait for a place: to wake nobody is a system call all the same.
+    /// Workers waiting for a job; `refused` counts blocked submitters. Both avoid needless wake-up system calls.
     idle: usize,
     refused: usize,
 }
@@ -80,7 +80,7 @@ impl Lane {
 }
 
 impl Queue {
-    /// The next job; none once closed and empty.
+    /// Waits for the next job. Returns `None` once the queue is closed and empty.
     fn next(&self) -> Option<Job> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
@@ -108,7 +108,7 @@ impl Drop for Lane {
         self.queue.not_empty.notify_all();
         self.queue.not_full.notify_all();
         for thread in self.threads.drain(..) {
-            // A completion may hold the last handle of the device: then this is that worker, which cannot join itself.
+            // A completion may drop the device's last handle on a worker thread, which cannot join itself.
             if thread.thread().id() != thread::current().id() {
                 drop(thread.join());
             }

@@ -1,9 +1,8 @@
-//! A device in memory that knows what a crash would leave: every page has a durable content and the unsynced writes
-//! since. By itself it completes everything at once; in manual mode operations wait until [`MemoryDevice::step`] runs
-//! one of them, in any order the seed says.
+//! An in-memory device for crash tests. It tracks each page's durable content and its unsynced writes. By default
+//! operations complete immediately; in manual mode they wait until [`MemoryDevice::step`] runs them in a seeded order.
 //!
-//! A crash keeps, for each 512-byte sector on its own, either the durable bytes or those of any unsynced write: lost,
-//! torn and reordered writes are all in that set. Operations that were submitted but not run may have happened partly.
+//! A crash keeps, independently for each 512-byte sector, either the durable bytes or those of any unsynced write,
+//! which covers lost, torn and reordered writes. Operations that were submitted but not run may take partial effect.
 
 use std::{
     collections::BTreeMap,
@@ -15,17 +14,17 @@ use rand::{Rng, RngExt};
 
 use super::{ALIGNMENT, Completion, Device, Done, Op, OpKind};
 
-/// What disks write without tearing.
+/// The unit that disks write atomically.
 const SECTOR: usize = 512;
-/// Of a page.
+/// Sectors per page.
 pub const SECTORS: usize = ALIGNMENT / SECTOR;
 
 /// A page that was written and not synced when power failed.
 #[derive(Clone, Copy, Debug)]
 pub struct Unsynced {
-    /// Its place in the order of writing.
+    /// The page's position in write order.
     pub number: usize,
-    /// So many there are.
+    /// The total number of unsynced page writes.
     pub of: usize,
 }
 
@@ -34,16 +33,16 @@ const SLOW_TRIES: usize = 4;
 
 type Page = Box<[u8; ALIGNMENT]>;
 
-/// See the module.
+/// An in-memory device that can simulate power loss.
 pub struct MemoryDevice {
     capacity: u64,
     state: Mutex<State>,
 }
 
-/// What a lying device only pretends to do; a crash checker that does not notice is broken.
+/// A durability guarantee that the device violates on purpose, to prove that a crash checker notices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lie {
-    /// Durable writes are not.
+    /// Durable writes are not made durable.
     WriteDurable,
     /// Syncs do nothing.
     Sync,
@@ -67,32 +66,32 @@ struct State {
 }
 
 impl MemoryDevice {
-    /// All zeros.
+    /// Creates a device that is all zeros.
     pub fn new(capacity: u64) -> Arc<Self> {
         Arc::new(Self { capacity, state: Mutex::default() })
     }
 
-    /// Whether operations wait for [`Self::step`].
+    /// Sets whether operations wait for [`Self::step`].
     pub fn set_manual(&self, manual: bool) {
         self.state().manual = manual;
     }
 
-    /// Operations of this kind mostly wait for all others, so that rare orders become common ones.
+    /// Makes operations of this kind usually run last, so that rare orderings become common.
     pub fn set_slow(&self, kind: Option<OpKind>) {
         self.state().slow = kind;
     }
 
-    /// Makes it lie from now on.
+    /// Makes the device violate the given guarantee.
     pub fn set_lie(&self, lie: Lie) {
         self.state().lie = Some(lie);
     }
 
-    /// Operations that wait.
+    /// Returns the number of waiting operations.
     pub fn queued(&self) -> usize {
         self.state().queue.len()
     }
 
-    /// Runs one waiting operation of the random generator's choice (durable writes keep their order); false if none.
+    /// Runs one random waiting operation; durable writes keep their order. Returns `false` if none is waiting.
     pub fn step(&self, random: &mut impl Rng) -> bool {
         let mut state = self.state();
         if state.queue.is_empty() {
@@ -116,7 +115,7 @@ impl MemoryDevice {
         true
     }
 
-    /// Power fails: this device answers nothing any more; the returned one holds what survived.
+    /// Simulates a power loss. This device stops responding, and the returned one holds what survived.
     pub fn crash(&self, random: &mut impl Rng) -> Arc<Self> {
         let survivor = self.after_power_cut(|_| {
             let (all, none) = (random.random_ratio(1, 3), random.random_ratio(1, 3));
@@ -130,8 +129,8 @@ impl MemoryDevice {
         survivor
     }
 
-    /// What would be there if power failed now. `keep` says which sectors of a page that was not synced make it; it is
-    /// asked in the order in which the pages were written, those of operations under way last. This device goes on.
+    /// Returns what would survive a power loss at this point, leaving this device running. `keep` chooses the surviving
+    /// sectors of each unsynced page; it is called in write order, with in-flight operations last.
     pub fn after_power_cut(&self, mut keep: impl FnMut(Unsynced) -> [bool; SECTORS]) -> Arc<Self> {
         let state = self.state();
         let mut cut = State {
@@ -161,12 +160,12 @@ impl MemoryDevice {
         })
     }
 
-    /// Rises with every operation that is submitted or done: two equal numbers, no boundary in between.
+    /// Returns a counter of submissions and completions. If it is unchanged, there is no new crash point.
     pub fn boundary(&self) -> u64 {
         self.state().boundary
     }
 
-    /// Changes bytes behind everyone's back, as a bad disk does.
+    /// Silently flips a bit at `offset`, as a bad disk does.
     pub fn corrupt(&self, offset: u64) {
         let mut state = self.state();
         let mut byte = [0];
@@ -217,7 +216,7 @@ impl State {
             Op::WriteDurable { offset, data } => {
                 let first = self.writes;
                 self.write(offset, data.as_slice());
-                // Only its own pages become durable: other unsynced writes stay so.
+                // Only this write's pages become durable; other unsynced writes stay unsynced.
                 for (number, page, content) in std::mem::take(&mut self.unsynced) {
                     if number >= first {
                         self.durable.insert(page, content);
@@ -227,7 +226,7 @@ impl State {
                 }
             }
             Op::Sync => self.make_durable(covers),
-            // There is room for all of it from the start.
+            // All space is available from the start.
             Op::Allocate { .. } => {}
             other @ (Op::Write { .. } | Op::WriteMany { .. } | Op::Discard { .. }) => self.execute_as_unsynced(&other),
         }
@@ -288,7 +287,7 @@ impl State {
         }
     }
 
-    /// Returns the number after the last page image it made.
+    /// Writes `bytes` as unsynced page images, and returns the next unused image number.
     fn write(&mut self, offset: u64, bytes: &[u8]) -> u64 {
         let mut done = 0;
         while done < bytes.len() {

@@ -1,11 +1,13 @@
-//! Block devices, completion based: the owner submits an operation and goes on; a completion is called when it is done.
+//! Completion-based block devices: the caller submits an operation and gets a callback when it is done.
 //!
-//! The seam between the store (one thread, no blocking) and disks. Three implementations pass one suite
-//! ([`conformance`]): [`FileDevice`] on files and raw block devices, [`MemoryDevice`] whose crashes lose and tear what
-//! was not synced, and [`FaultyDevice`] which wraps either and fails on demand. [`TimedDevice`] wraps any of them. Threads do the IO of
-//! files, except for what a data thread sends through its `io_uring` ([`Device::with_uring`]).
+//! This is the interface between the store (one thread, never blocking) and disks. Three implementations pass one suite
+//! ([`conformance`]): [`FileDevice`] on files and raw block devices, [`MemoryDevice`], whose crashes lose and tear
+//! unsynced writes, and [`FaultyDevice`], which wraps either and injects faults. [`TimedDevice`] measures the latency
+//! of any of them. Thread pools do the file IO, except for the reads that a data thread sends through its `io_uring`
+//! ([`Device::with_uring`]).
 //!
-//! **Architecture Invariant:** nothing here knows what the store's bytes mean, and nothing here retries what a disk has failed.
+//! **Architecture Invariant:** this module does not interpret the store's bytes, and does not retry IO that a disk has
+//! failed.
 
 mod aligned;
 pub mod conformance;
@@ -39,8 +41,8 @@ pub use self::{
 
 /// Durable writes start and end on multiples of this: the unit of direct IO and of untorn writes.
 pub const ALIGNMENT: usize = 4096;
-/// The data thread does reads up to this size itself. Copying and checking a larger one would hold it up for longer than a
-/// hand-over to another thread costs.
+/// The data thread does reads up to this size itself. Copying and verifying a larger one would block it for longer than
+/// a handoff to another thread takes.
 pub const SMALL_READ_BYTES: usize = 128 << 10;
 
 /// One operation. Offsets are bytes from the start of the device.
@@ -48,9 +50,9 @@ pub const SMALL_READ_BYTES: usize = 128 << 10;
 pub enum Op {
     /// Read `length` bytes.
     Read {
-        /// Where.
+        /// The start offset.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         length: usize,
     },
     /// Write the pieces one after the other. Durable only after a later [`Op::Sync`].
@@ -60,13 +62,13 @@ pub enum Op {
         /// The pieces.
         data: Vec<Bytes>,
     },
-    /// Many small [`Op::Write`]s as one operation: where each goes, and its pieces. In any order. It takes as long as the disk
-    /// needs for them, so that the owner can pace itself. They still need an [`Op::Sync`].
+    /// Many small [`Op::Write`]s as one operation, in any order. Completes when the disk has written them, so that the
+    /// caller can pace itself. They still need an [`Op::Sync`].
     WriteMany {
-        /// At least one.
+        /// The offset and pieces of each write; at least one.
         writes: Vec<(u64, Vec<Bytes>)>,
     },
-    /// Write, durable when completed. These run one at a time in the order of submission: the journal's lane.
+    /// A write that is durable on completion, for the journal. These run one at a time in submission order.
     WriteDurable {
         /// A multiple of [`ALIGNMENT`].
         offset: u64,
@@ -75,24 +77,24 @@ pub enum Op {
     },
     /// Make every [`Op::Write`] durable whose completion was called before this was submitted.
     Sync,
-    /// Take the space of these bytes from what holds the device, a file system, so that writing there cannot fail for
-    /// want of it. Bytes that are there stay.
+    /// Allocate this range in the underlying file system, so that writes to it cannot fail for lack of space. Existing
+    /// data is kept.
     Allocate {
-        /// Where.
+        /// The start offset.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         length: u64,
     },
     /// The bytes are not needed any more; what a read returns afterwards is unspecified.
     Discard {
-        /// Where.
+        /// The start offset.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         length: u64,
     },
 }
 
-/// What kind of operation failed or is to fail.
+/// The kind of an [`Op`], without its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OpKind {
     /// [`Op::Read`].
@@ -110,14 +112,14 @@ pub enum OpKind {
 }
 
 impl OpKind {
-    /// Whether something waits for it. Background work comes in thousands at once: it says nothing of a disk's speed.
+    /// Returns whether this is foreground IO. Background operations come in bursts and do not reflect disk latency.
     pub const fn is_waited_for(self) -> bool {
         !matches!(self, Self::Allocate | Self::Discard)
     }
 }
 
 impl Op {
-    /// Its kind, for errors, statistics and fault plans.
+    /// Returns the kind, for errors, statistics and fault injection.
     pub const fn kind(&self) -> OpKind {
         match self {
             Self::Read { .. } => OpKind::Read,
@@ -129,7 +131,7 @@ impl Op {
         }
     }
 
-    /// Where it begins and how long it is, with what lies between its parts; a sync has no place.
+    /// Returns the offset and length of the affected range, including gaps between parts; `(0, 0)` for a sync.
     pub fn extent(&self) -> (u64, u64) {
         match self {
             Self::Read { offset, length } => (*offset, *length as u64),
@@ -145,7 +147,7 @@ impl Op {
         }
     }
 
-    /// Refuses what no device can do, alike in every implementation.
+    /// Rejects out-of-range operations and unaligned durable writes. Shared by all implementations.
     fn check(&self, capacity: u64) -> Result<(), DeviceError> {
         let (offset, length) = self.extent();
         if offset.checked_add(length).is_none_or(|end| end > capacity) {
@@ -160,45 +162,45 @@ impl Op {
     }
 }
 
-/// The bytes of all pieces.
+/// Returns the total length of all pieces.
 fn total(data: &[Bytes]) -> u64 {
     data.iter().map(|piece| piece.len() as u64).sum()
 }
 
-/// What a completed operation brings back.
+/// The result of a successful operation.
 #[derive(Debug)]
 pub enum Done {
     /// The bytes that were read.
     Read(BytesMut),
-    /// Anything else.
+    /// An operation other than a read succeeded.
     Ok,
 }
 
-/// A device operation that was not done, or not wholly.
+/// A device operation failed, possibly after taking partial effect.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DeviceError {
-    /// The operating system said no.
+    /// The operating system returned an error.
     #[error("{kind:?} of {length} bytes at {offset} failed: {message}")]
     Io {
-        /// What was tried.
+        /// The kind of operation.
         kind: OpKind,
-        /// Where.
+        /// The start offset.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         length: u64,
         /// The class of the error.
         error: io::ErrorKind,
-        /// Its text.
+        /// The error message.
         message: String,
     },
-    /// It does not lie inside the device.
+    /// The range extends beyond the device.
     #[error("{kind:?} of {length} bytes at {offset} is outside a device of {capacity} bytes")]
     OutOfRange {
-        /// What was tried.
+        /// The kind of operation.
         kind: OpKind,
-        /// Where.
+        /// The start offset.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         length: u64,
         /// The device's size.
         capacity: u64,
@@ -206,9 +208,9 @@ pub enum DeviceError {
     /// A durable write that is not made of whole 4 KiB blocks.
     #[error("a durable write of {length} bytes at {offset} is not made of whole {ALIGNMENT}-byte blocks")]
     Unaligned {
-        /// Where.
+        /// The start offset.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         length: u64,
     },
     /// The device was closed before the operation ran.
@@ -217,7 +219,7 @@ pub enum DeviceError {
 }
 
 impl DeviceError {
-    /// From an error of the operating system.
+    /// Wraps an operating system error.
     pub(crate) fn io(kind: OpKind, offset: u64, length: u64, error: &io::Error) -> Self {
         Self::Io { kind, offset, length, error: error.kind(), message: error.to_string() }
     }
@@ -226,56 +228,55 @@ impl DeviceError {
 /// How an operation ended.
 pub type Outcome = Result<Done, DeviceError>;
 
-/// Called once, on any thread, possibly before `submit` returns: it should only hand the outcome on.
+/// Called once, on any thread, possibly before `submit` returns. It should only forward the outcome.
 pub type Completion = Box<dyn FnOnce(Outcome) + Send>;
 
 /// A block device.
 pub trait Device: Send + Sync + 'static {
-    /// Its size in bytes.
+    /// Returns the size in bytes.
     fn capacity(&self) -> u64;
 
-    /// Where its second part starts, if the first has a file of its own: no operation may straddle it.
+    /// Returns where the data file starts, if the front part has its own file. No operation may straddle this offset.
     fn split(&self) -> Option<u64> {
         None
     }
 
-    /// Whether its space is taken from something that may have none left when it is written to, so that
-    /// [`Op::Allocate`] is worth asking for.
+    /// Returns whether space is allocated on write and may run out, so that [`Op::Allocate`] is useful.
     fn is_thin(&self) -> bool {
         false
     }
 
-    /// `None` unless it is a raw disk.
+    /// Returns the disk's layout; `None` unless this is a raw disk.
     fn disk_layout(&self) -> Option<DiskLayout> {
         None
     }
 
-    /// Starts an operation; `done` is called when it has ended. Blocks only while a bounded queue is full, which
-    /// cannot deadlock because workers wait for nobody.
+    /// Starts an operation; `done` is called when it completes. Blocks only while a bounded queue is full, which cannot
+    /// deadlock because workers never wait for the submitter.
     fn submit(&self, op: Op, done: Completion);
 
-    /// Reads into `buffer` if that needs no waiting (the bytes are in memory); says whether it did.
+    /// Reads into `buffer` if the data is cached, without blocking. Returns whether it did.
     fn try_read(&self, _offset: u64, _buffer: &mut [u8]) -> bool {
         false
     }
 
-    /// A hint that nobody will read these bytes soon: they may leave the page cache after the next [`Op::Sync`].
+    /// Hints that this range will not be read soon, so it may leave the page cache after the next [`Op::Sync`].
     fn evict_after_sync(&self, _offset: u64, _length: u64) {}
 
-    /// A second handle, which does small reads through `io_uring` in a local task of the calling thread. That thread must
-    /// therefore never block on a read of this handle, as [`read_now`] does.
+    /// Returns a second handle that does small reads through `io_uring`, in a local task of the calling thread. That
+    /// thread must therefore never block on a read of this handle, as [`read_now`] does.
     ///
     /// # Errors
-    /// When the device or the kernel cannot do that. The first handle goes on working either way.
+    /// If the device or the kernel does not support it. The original handle keeps working either way.
     fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-/// Submits and waits. Only for opening and formatting: the data thread never blocks on a disk.
+/// Submits an operation and waits for it. Only for opening and formatting: the data thread never blocks on a disk.
 ///
 /// # Errors
-/// Those of the operation.
+/// The operation's error.
 pub fn run(device: &dyn Device, op: Op) -> Outcome {
     let (sender, receiver) = mpsc::channel();
     device.submit(op, Box::new(move |outcome| drop(sender.send(outcome))));
@@ -285,7 +286,7 @@ pub fn run(device: &dyn Device, op: Op) -> Outcome {
 /// Reads and waits; see [`run`].
 ///
 /// # Errors
-/// Those of the operation.
+/// The operation's error.
 pub fn read_now(device: &dyn Device, offset: u64, length: usize) -> Result<BytesMut, DeviceError> {
     match run(device, Op::Read { offset, length })? {
         Done::Read(bytes) => Ok(bytes),

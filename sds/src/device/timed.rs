@@ -1,7 +1,6 @@
-//! A device whose operations are timed: how long each kind took, and since when the oldest one is under way.
+//! Device latency metrics: a histogram per kind of operation, and the age of the oldest one in flight.
 //!
-//! Slow disks and disks that hang look alike to those who wait for them; this tells them apart. What the page cache
-//! answers at once is no operation of the disk and is not counted.
+//! Together they distinguish a slow disk from a hung one. Non-blocking reads from the page cache are not counted.
 
 use std::{
     collections::BTreeMap,
@@ -17,10 +16,10 @@ use pflex_common::{clock::MonotonicTime, histogram::Histogram};
 
 use super::{Completion, Device, DiskLayout, Op, OpKind};
 
-/// What is known of a device's speed.
+/// A device's latency statistics. Latencies run from submission to completion.
 #[derive(Debug, Default)]
 pub struct Meter {
-    /// [`Op::Read`], from submission to completion, as all of these.
+    /// [`Op::Read`].
     pub reads: Histogram,
     /// [`Op::Write`].
     pub writes: Histogram,
@@ -29,14 +28,14 @@ pub struct Meter {
     /// [`Op::Sync`].
     pub syncs: Histogram,
     completed: AtomicU64,
-    /// Of all kinds that were completed, in microseconds.
+    /// The total latency of all completed foreground operations, in microseconds.
     spent_us: AtomicU64,
     next: AtomicU64,
     under_way: Mutex<BTreeMap<u64, MonotonicTime>>,
 }
 
 impl Meter {
-    /// What nobody waits for is no sign of a disk that hangs.
+    /// Starts timing an operation. Background operations are not tracked, because they do not indicate a hung disk.
     fn begin(&self, kind: OpKind, now: MonotonicTime) -> u64 {
         let number = self.next.fetch_add(1, Relaxed);
         if kind.is_waited_for() {
@@ -62,26 +61,26 @@ impl Meter {
         self.spent_us.fetch_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// Operations that somebody waits for that have ended, however, and the microseconds that all of them took together.
+    /// Returns the number of completed foreground operations, failed or not, and their total latency in microseconds.
     pub fn completed(&self) -> (u64, u64) {
         (self.completed.load(Relaxed), self.spent_us.load(Relaxed))
     }
 
-    /// For how long the oldest operation is under way.
+    /// Returns the age of the oldest foreground operation in flight.
     pub fn oldest(&self, now: MonotonicTime) -> Option<Duration> {
         let under_way = self.under_way.lock().unwrap_or_else(PoisonError::into_inner);
         under_way.first_key_value().map(|(_, begun)| now.since(*begun))
     }
 }
 
-/// See the module.
+/// A device wrapper that records latencies in a [`Meter`].
 pub struct TimedDevice {
     inner: Arc<dyn Device>,
     meter: Arc<Meter>,
 }
 
 impl TimedDevice {
-    /// Times what is asked of `inner` from now on.
+    /// Wraps `inner`, and returns the wrapper and its meter.
     pub fn new(inner: Arc<dyn Device>) -> (Arc<Self>, Arc<Meter>) {
         let meter = Arc::<Meter>::default();
         (Arc::new(Self { inner, meter: Arc::clone(&meter) }), meter)

@@ -1,7 +1,7 @@
 //! Small reads through an `io_uring` that belongs to the data thread.
 //!
-//! A task of that thread owns the ring. It submits all reads that the thread has asked for meanwhile with one system call, and calls
-//! the completions itself, so no other thread is woken. Everything else goes to the threads of the [`FileDevice`].
+//! A task on that thread owns the ring. It submits all pending reads with one system call and runs the completions
+//! itself, so no other thread is woken. All other operations go to the thread pools of the [`FileDevice`].
 //!
 //! Journal writes stay out of the ring, where they were only a few per cent faster. A write there outlives a killed process, and its
 //! submission can block the data thread on a file system's journal.
@@ -22,12 +22,12 @@ use tokio::sync::mpsc;
 use self::queue::{Queue, Read};
 use super::{Completion, Device, DeviceError, DiskLayout, Done, FileDevice, Op, OpKind, SMALL_READ_BYTES};
 
-/// Reads that may wait for a place in the ring. Further ones go to the threads.
+/// Maximum reads waiting for a slot in the ring. Further reads go to the thread pool.
 const MAX_WAITING: usize = 1024;
-/// Before the next try when the kernel has not taken all submissions, for want of memory.
+/// Retry delay when the kernel did not accept all submissions, for lack of memory.
 const SUBMIT_PAUSE: Duration = Duration::from_millis(1);
 
-/// See the module.
+/// A handle to a [`FileDevice`] that sends small reads through `io_uring`.
 pub(super) struct UringDevice {
     threads: Arc<FileDevice>,
     reads: mpsc::Sender<Read>,
@@ -37,7 +37,7 @@ impl UringDevice {
     /// Starts the task on this thread. It ends when the handle is dropped and all reads are done.
     pub(super) fn start(threads: Arc<FileDevice>) -> io::Result<Self> {
         let (reads, waiting) = mpsc::channel(MAX_WAITING);
-        // Weak, so that the device's lock ends with its last handle and not with the task.
+        // Weak, so that the file lock is released with the device's last handle, not when the task ends.
         tokio::task::spawn_local(drive(Queue::new(threads.data_file()?)?, waiting, Arc::downgrade(&threads)));
         Ok(Self { threads, reads })
     }
@@ -106,7 +106,7 @@ fn finish(Read { offset, buffer, done, .. }: Read, result: io::Result<usize>, th
         Err(error) if !is_of_the_ring(&error) => {
             done(Err(DeviceError::io(OpKind::Read, offset, length as u64, &error)))
         }
-        // A plain system call finishes it, or meets the real error.
+        // Retry with a plain system call, which either succeeds or returns the real error.
         Ok(_) | Err(_) => match threads.upgrade() {
             Some(threads) => threads.submit(Op::Read { offset, length }, done),
             None => done(Err(DeviceError::Closed)),
@@ -114,7 +114,7 @@ fn finish(Read { offset, buffer, done, .. }: Read, result: io::Result<usize>, th
     }
 }
 
-/// Whether `io_uring` itself gave the operation up, as when it cannot start a worker thread.
+/// Returns whether the error is from `io_uring` itself, for example because it could not start a worker thread.
 fn is_of_the_ring(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EINTR | libc::ECANCELED))
 }

@@ -1,6 +1,6 @@
 //! An `io_uring` for the reads of one file, together with their buffers.
 //!
-//! **Invariant:** a buffer that the kernel was given stays in `Queue::flights`, untouched, until its completion has been taken.
+//! **Invariant:** a buffer passed to the kernel stays in `Queue::flights`, untouched, until its completion is reaped.
 
 #![expect(unsafe_code, reason = "the kernel uses our buffers after the system call has returned")]
 
@@ -13,18 +13,18 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::device::Completion;
 
-/// Reads in the kernel at a time: enough to keep a solid-state disk busy.
+/// Maximum reads in flight: enough to keep a solid-state disk busy.
 const DEPTH: usize = 256;
 
-/// See the module. Only the thread that made it may use it.
+/// An `io_uring` and its in-flight reads. Only the thread that created it may use it.
 pub(super) struct Queue {
     ring: AsyncFd<IoUring>,
     file: File,
-    /// By the `user_data` of their entries.
+    /// The in-flight reads, keyed by the `user_data` of their entries.
     flights: Slab<Read>,
 }
 
-/// A read that is to fill its buffer.
+/// A pending read and its buffer.
 pub(super) struct Read {
     /// From the start of the device.
     pub(super) offset: u64,
@@ -34,7 +34,7 @@ pub(super) struct Read {
 }
 
 impl Queue {
-    /// Kernels before Linux 6.0 refuse the flags.
+    /// Creates the ring. Fails on kernels before Linux 6.0, which reject the setup flags.
     pub(super) fn new(file: File) -> io::Result<Self> {
         // Completions wait for this thread's next system call, and do not interrupt it.
         let ring = IoUring::builder().setup_coop_taskrun().setup_single_issuer().build(DEPTH as u32)?;
@@ -45,7 +45,7 @@ impl Queue {
         Ok(Self { ring, file, flights: Slab::new() })
     }
 
-    /// How many more reads may be pushed.
+    /// Returns how many more reads may be pushed.
     pub(super) fn room(&self) -> usize {
         DEPTH - self.flights.len()
     }
@@ -72,12 +72,12 @@ impl Queue {
         queued == 0 || ring.submit().is_ok_and(|taken| taken == queued)
     }
 
-    /// Returns when something may have finished. The owner then takes all that has. Cancel-safe.
+    /// Waits until completions may be available; the caller must then reap them all. Cancel-safe.
     pub(super) async fn wait(&self) -> io::Result<()> {
         self.ring.readable().await.map(|mut ready| ready.clear_ready())
     }
 
-    /// A read that the kernel is done with, and how many bytes it got.
+    /// Returns the next completed read and the number of bytes read.
     pub(super) fn next_finished(&mut self) -> Option<(Read, io::Result<usize>)> {
         let entry = self.ring.get_mut().completion().next()?;
         let result = usize::try_from(entry.result()).map_err(|_| io::Error::from_raw_os_error(-entry.result()));
@@ -86,7 +86,7 @@ impl Queue {
 }
 
 impl Drop for Queue {
-    /// Closing a ring does not wait for its reads, so this does. If it cannot, their buffers are never freed.
+    /// Waits for in-flight reads, because closing a ring does not. If waiting fails, their buffers are leaked.
     fn drop(&mut self) {
         while !self.flights.is_empty() {
             if self.ring.get_ref().submit_and_wait(1).is_err_and(|error| error.kind() != io::ErrorKind::Interrupted) {

@@ -1,4 +1,4 @@
-//! The ring on real files. Where the kernel refuses `io_uring`, the tests that need it say so and end.
+//! Tests of the ring on real files. They are skipped with a message if the kernel refuses `io_uring`.
 
 use std::{fs::File, io::Write as _, os::fd::OwnedFd, thread};
 
@@ -22,7 +22,7 @@ fn kernel_refuses() -> bool {
     ring.inspect_err(|error| eprintln!("NOT TESTED: the kernel refuses io_uring: {error}")).is_err()
 }
 
-/// The outcome comes with whether it was this thread that completed it.
+/// Returns a completion and a receiver for its outcome and for whether it ran on this thread.
 fn completion() -> (Completion, oneshot::Receiver<(Outcome, bool)>) {
     let ((sender, receiver), here) = (oneshot::channel(), thread::current().id());
     (Box::new(move |outcome| drop(sender.send((outcome, thread::current().id() == here)))), receiver)
@@ -59,7 +59,7 @@ async fn a_flood_of_uncached_reads_overflows_to_the_threads_and_outlives_the_han
     run(&*threads, Op::Write { offset: FRONT, data: (0..count).map(|number| sector(number).into()).collect() })
         .unwrap();
     threads.evict_after_sync(FRONT, 4 << 20);
-    // The eviction is over when the second sync is.
+    // The eviction has finished once the second sync completes.
     (0..2).for_each(|_| drop(run(&*threads, Op::Sync).unwrap()));
 
     let device = threads.with_uring().unwrap();
@@ -110,7 +110,7 @@ async fn a_dropped_queue_waits_for_the_kernel_to_finish_with_its_buffers() {
     queue.push(first_byte(done));
     assert!(queue.submit());
     let slow_disk = thread::spawn(move || {
-        // The pause only gives a wrong drop the time to show.
+        // The pause gives a drop that wrongly does not wait time to finish.
         thread::sleep(Duration::from_millis(100));
         let is_kept = matches!(outcome.try_recv(), Err(oneshot::error::TryRecvError::Empty));
         writer.write_all(b"x").unwrap();
