@@ -1,5 +1,5 @@
-//! The changes a store takes. Each is validated whole before anything changes (S4), then visible to every later read
-//! and list, and handed to the pipeline that makes it durable.
+//! The store's mutating operations. Each change is fully validated before it has any effect (S4), then made visible to
+//! later reads and listings, and handed to the pipeline that makes it durable.
 
 use std::sync::Arc;
 
@@ -23,12 +23,13 @@ impl Store {
     /// Applies an ordered write: data, version and operation id in one atomic step (S4, S7).
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn apply(&mut self, write: OrderedWrite) -> Result<Ticket, ApplyError> {
         self.apply_over(write, &BlockSet::EMPTY.others())
     }
 
-    /// `below`: blocks of the place that lower layers may show. Zeros are noted only over them.
+    /// Applies an ordered write. `below` is the set of blocks with data visible from lower layers; zero markers are
+    /// recorded only for those.
     pub(super) fn apply_over(&mut self, write: OrderedWrite, below: &BlockSet) -> Result<Ticket, ApplyError> {
         let place = place_of(write.chunk);
         let state = self.chunk_state(write.pg, place)?;
@@ -53,27 +54,29 @@ impl Store {
         self.submit(record, write.lane)
     }
 
-    /// Makes a chunk of an in-sync copy equal to the primary's, operation ids included, in one atomic step (S1, S7).
+    /// Makes a chunk of an in-sync replica equal to the primary's, operation ids included, in one atomic step (S1, S7).
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn fix_chunk(&mut self, fix: Fix) -> Result<Ticket, ApplyError> {
         self.fix_place(fix, Vec::new())
     }
 
-    /// Marks a joiner's chunk unsynced: it equals nothing until [`Self::set_version`] (S10). Created when missing.
+    /// Marks a chunk of a joining replica as unsynced, creating it if missing. It matches no version until
+    /// [`Self::set_version`] (S10).
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn mark_unsynced(&mut self, pg: PgId, chunk: ChunkId) -> Result<Ticket, ApplyError> {
         self.chunk_state(pg, chunk)?;
         self.submit(Record::new(Kind::MarkUnsynced, pg, chunk), Lane::Replication)
     }
 
-    /// Changes blocks of an unsynced chunk. They become durable after the mark, whether or not that was waited for.
+    /// Writes blocks of an unsynced chunk. They become durable after the unsynced mark, even if the caller did not wait
+    /// for the mark.
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn write_blocks(&mut self, pg: PgId, chunk: ChunkId, runs: Vec<Run>) -> Result<Ticket, ApplyError> {
         if self.chunk_state(pg, chunk)? != ChunkState::Unsynced {
             return Err(ApplyError::WrongState { chunk, needs: "unsynced" });
@@ -83,10 +86,10 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Ends syncing a chunk: it now equals the primary's at this version. None removes it.
+    /// Completes the resync of a chunk, which then equals the primary's at `version`. `None` removes the chunk.
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn set_version(&mut self, pg: PgId, chunk: ChunkId, version: Option<Version>) -> Result<Ticket, ApplyError> {
         self.chunk_state(pg, chunk)?;
         let kind = if version.is_some() { Kind::SetVersion } else { Kind::Remove };
@@ -95,10 +98,11 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Puts back blocks that were found corrupt, from another copy that had this version (S13). The version stays.
+    /// Rewrites corrupt blocks with data that another replica had at `version` (S13). The chunk's version does not
+    /// change.
     ///
     /// # Errors
-    /// Nothing has changed then; [`ApplyError::WrongState`] if the chunk has moved on.
+    /// [`ApplyError::WrongState`] if the chunk is not at `version`. The store is unchanged on error.
     pub fn repair(&mut self, pg: PgId, chunk: ChunkId, version: Version, run: Run) -> Result<Ticket, ApplyError> {
         let place = place_of(chunk);
         if self.chunk_state(pg, place)? != ChunkState::At(version) {
@@ -109,11 +113,11 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Replaces the operation table and sets the watermark, which may fall (S1), and what it is about (S14, S25).
-    /// Recovery finds no highest sequence below `last`.
+    /// Replaces a PG's operation table, its watermark, which may decrease (S1), and the watermark's volatility id (S14,
+    /// S25). After recovery the PG's highest sequence is at least `last`.
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn replace_operations(
         &mut self,
         pg: PgId,
@@ -128,11 +132,11 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Forgets every chunk of a volume tree in a placement group, without tombstones: for volumes that are deleted.
-    /// Returns the last ticket; none if there was nothing.
+    /// Removes all chunks of a deleted volume tree from a PG, without tombstones. Returns the last ticket, or `None` if
+    /// there were no chunks.
     ///
     /// # Errors
-    /// Only when the store is poisoned or the group is being dropped.
+    /// Only when the store is poisoned or the PG is being dropped.
     pub fn trim_volume(&mut self, pg: PgId, vtree: VtreeId) -> Result<Option<Ticket>, ApplyError> {
         let first = ChunkId { vtree, ..ChunkId::default() };
         let of_tree = self.chunks.range(first..).take_while(|(chunk, _)| chunk.vtree == vtree);
@@ -140,8 +144,8 @@ impl Store {
         self.remove_chunks(pg, &chunks)
     }
 
-    /// Forgets up to `most` chunks of a deleted volume's tree, in whatever group, without tombstones. Returns how many: none
-    /// are left to forget at 0. Unsynced ones stay, somebody is filling them.
+    /// Removes up to `most` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number removed;
+    /// 0 means that none are left. Skips unsynced chunks, because a resync is writing them.
     ///
     /// # Errors
     /// Only when the store is poisoned.
@@ -157,8 +161,8 @@ impl Store {
         Ok(chunks.len())
     }
 
-    /// Forgets what clients did that will never ask again: their volumes are deleted. Persisted with the next checkpoint; a
-    /// crash before brings it back, to be forgotten again.
+    /// Drops the operation ids of clients for which `gone` is true, because their volumes are deleted. The next
+    /// checkpoint persists this; after an earlier crash the ids reappear and are dropped again.
     pub fn forget_clients(&mut self, gone: impl Fn(Client) -> bool) {
         for (pg, entry) in &mut self.pgs {
             if entry.visible.forget(&gone) | entry.durable.forget(&gone) {
@@ -167,10 +171,10 @@ impl Store {
         }
     }
 
-    /// Forgets a placement group: chunks, operation ids, watermark. No change of it is taken until this is durable.
+    /// Removes a PG: chunks, operation ids and watermark. Changes to the PG are refused until the removal is durable.
     ///
     /// # Errors
-    /// Only when the store is poisoned or the group is being dropped.
+    /// Only when the store is poisoned or the PG is already being dropped.
     pub fn drop_pg(&mut self, pg: PgId) -> Result<Ticket, ApplyError> {
         let chunks = self.some_chunks(pg, usize::MAX);
         self.remove_chunks(pg, &chunks)?;
@@ -183,8 +187,8 @@ impl Store {
         Ok(ticket)
     }
 
-    /// Forgets up to `most` chunks of a placement group, without tombstones, and when none are left the group itself: to be
-    /// called again until nothing is left. [`Self::forget_config`] comes before.
+    /// Removes up to `most` chunks of a PG without tombstones, or the PG itself once it has no chunks. Call
+    /// [`Self::forget_config`] first, then repeat this call until it returns [`Dropped::All`].
     ///
     /// # Errors
     /// Only when the store is poisoned.
@@ -200,11 +204,11 @@ impl Store {
         self.remove_chunks(pg, &chunks).map(|_| Dropped::Some)
     }
 
-    /// Forgets tombstones at or below a sequence. Only when every copy of the group is past it: a copy that is behind
-    /// would keep the old chunk otherwise.
+    /// Purges tombstones with a sequence up to `through`. Every replica of the PG must be past that sequence; a lagging
+    /// replica would otherwise keep the old chunk.
     ///
     /// # Errors
-    /// Only when the store is poisoned or the group is being dropped.
+    /// Only when the store is poisoned or the PG is being dropped.
     pub fn forget_tombstones(&mut self, pg: PgId, through: Sequence) -> Result<Option<Ticket>, ApplyError> {
         let is_tombstone = |entry: &Chunk| {
             entry.pg == pg
@@ -218,7 +222,7 @@ impl Store {
         let chunks: Vec<_> = of_pg.map(|(chunk, _)| *chunk).collect();
         let mut last = None;
         for chunk in chunks {
-            // Their operations are still needed: a tombstone goes, not the memory of who made it.
+            // The chunk's operation ids are still needed to detect retries (S7).
             let operations =
                 self.operations(pg).entries.into_iter().filter(|operation| operation.chunk == chunk).collect();
             last = Some(self.fix_chunk(Fix { pg, chunk, version: None, runs: Vec::new(), operations })?);
@@ -226,7 +230,7 @@ impl Store {
         Ok(last)
     }
 
-    /// Chunks of a group, tombstones and unsynced ones included.
+    /// Returns up to `most` chunks of a PG, including tombstones and unsynced chunks.
     fn some_chunks(&self, pg: PgId, most: usize) -> Vec<ChunkId> {
         let Some(pg) = self.pgs.get(&pg) else { return Vec::new() };
         let synced = pg.above(None).map(|(chunk, _)| chunk);
@@ -241,14 +245,15 @@ impl Store {
         Ok(last)
     }
 
-    /// Sets a unit aside for a chunk unless it has one (S4), and leaves so many untouched: whether there is room. Kept until the
-    /// chunk is written or [`Self::release_reservations`]; asking twice reserves once. Not persisted: it ends with the process.
-    /// For layers above 0 there is [`Self::reserve_blocks`].
+    /// Reserves a unit for a chunk that has none (S4), leaving `keep` units free. Returns `false` if there is no space.
+    /// Idempotent. The reservation lasts until the chunk is written or [`Self::release_reservations`] is called, and is
+    /// not persisted. For layers above 0 use [`Self::reserve_blocks`].
     pub fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
         self.chunks.get(&chunk).is_some_and(|entry| entry.claimed) || self.space.reserve(pg, chunk, keep)
     }
 
-    /// Whether a change of this group still waits for journal space: reads see it, and it is in no hurry to become durable.
+    /// Whether a change of this PG is waiting for journal space. Reads already see such a change, but it may not become
+    /// durable soon.
     pub fn is_waiting(&self, pg: PgId) -> bool {
         self.pgs.get(&pg).is_some_and(|pg| pg.queued > 0)
     }
@@ -258,7 +263,7 @@ impl Store {
         self.chunks.get(&chunk).is_some_and(|entry| entry.claimed)
     }
 
-    /// Whether anything of this tree of volumes is here.
+    /// Whether the store has any chunk of this volume tree.
     pub fn has_chunk_of(&self, vtree: VtreeId) -> bool {
         self.chunks
             .range(ChunkId { vtree, ..ChunkId::default() }..)
@@ -266,32 +271,32 @@ impl Store {
             .is_some_and(|(chunk, _)| chunk.vtree == vtree)
     }
 
-    /// Frees what was reserved for a chunk and not used.
+    /// Releases a chunk's unused space reservation.
     pub fn release_reservation(&mut self, pg: PgId, chunk: ChunkId) {
         self.space.release_one(pg, chunk);
     }
 
-    /// Frees what was reserved for a placement group and not used.
+    /// Releases all unused space reservations of a PG.
     pub fn release_reservations(&mut self, pg: PgId) {
         self.space.release(pg);
         self.release_blocks(pg, None);
     }
 
-    /// Chunks of a placement group with a version above the sequence, or all, and in both cases all unsynced ones.
-    /// Tombstones are among them. As after every change asked for so far.
+    /// Lists a PG's chunks with a sequence greater than `above` (all if `None`), plus all unsynced chunks. Includes
+    /// tombstones and reflects pending changes.
     pub fn versions(&self, pg: PgId, above: Option<Sequence>) -> Vec<ChunkEntry> {
         let Some(pg) = self.pgs.get(&pg) else { return Vec::new() };
         let synced = pg.above(above).map(|(chunk, version)| ChunkEntry { chunk, version: Some(version) });
         synced.chain(pg.unsynced().iter().map(|chunk| ChunkEntry { chunk: *chunk, version: None })).collect()
     }
 
-    /// A chunk's entry, as after every change asked for so far; none if there is no such chunk.
+    /// Returns a chunk's entry including pending changes, or `None` if the chunk does not exist.
     pub fn chunk(&self, chunk: ChunkId) -> Option<ChunkEntry> {
         let state = self.chunks.get(&chunk)?.state();
         (state != ChunkState::Absent).then(|| ChunkEntry { chunk, version: state.version() })
     }
 
-    /// The write that executed an operation, if it is known (S7).
+    /// Returns the version and chunk of the write that executed an operation, if it is known (S7).
     pub fn find_operation(&self, pg: PgId, client: Client, id: OperationId) -> Option<(Version, ChunkId)> {
         self.pgs.get(&pg)?.visible.find(client, id)
     }
@@ -301,7 +306,7 @@ impl Store {
         self.pgs.get(&pg).map(|pg| pg.visible.snapshot()).unwrap_or_default()
     }
 
-    /// The last watermark noted.
+    /// Returns a PG's latest watermark and its volatility id.
     pub fn watermark(&self, pg: PgId) -> Option<(Sequence, VolatilityId)> {
         Some(self.pgs.get(&pg)?.visible.watermark())
     }
@@ -325,18 +330,18 @@ impl Store {
         stats
     }
 
-    /// The volume trees of which there are chunks here.
+    /// Lists the volume trees that have chunks in this store.
     pub fn vtrees(&self) -> Vec<VtreeId> {
         let (mut trees, mut from) = (Vec::new(), Some(ChunkId::default()));
         while let Some((chunk, _)) = from.and_then(|from| self.chunks.range(from..).next()) {
             trees.push(chunk.vtree);
-            // From tree to tree: there may be a million chunks in each.
+            // Skip to the next tree: each may have a million chunks.
             from = chunk.vtree.0.checked_add(1).map(|next| ChunkId { vtree: VtreeId(next), ..ChunkId::default() });
         }
         trees
     }
 
-    /// The chunk's visible state, after the checks that every change of a chunk needs.
+    /// Returns the chunk's visible state, or an error if the chunk belongs to another PG.
     pub(super) fn chunk_state(&self, pg: PgId, chunk: ChunkId) -> Result<ChunkState, ApplyError> {
         match self.chunks.get(&chunk) {
             Some(entry) if entry.pg != pg && entry.state() != ChunkState::Absent => {
@@ -347,7 +352,8 @@ impl Store {
         }
     }
 
-    /// The one way in: checks what remains, takes a unit if one is needed, shows the change and queues it.
+    /// Entry point of every change: runs the common checks, allocates space if needed, makes the change visible and
+    /// queues it for the journal.
     pub(super) fn submit(&mut self, mut record: Record, lane: Lane) -> Result<Ticket, ApplyError> {
         if let Some(poison) = &self.poison {
             return Err(poison.clone().into());
@@ -360,7 +366,7 @@ impl Store {
             return Err(ApplyError::BadRun { chunk: record.chunk });
         }
         if self.chunks.get(&record.chunk).is_some_and(|entry| entry.is_emptied_by(&record)) {
-            // In the form that gives the unit back.
+            // Rewrite the record as zeroing the whole chunk, which frees the unit.
             record.runs = vec![Run::zeros(BlockRange::WHOLE)];
         }
         let bytes = record.encoded_bytes(false);
@@ -386,7 +392,7 @@ impl Store {
         self.show(ticket, &record);
         let pg = self.pgs.entry(record.pg).or_default();
         pg.begin(ticket);
-        // While earlier changes of the group wait in a lane, later ones stand behind them.
+        // While earlier changes of the PG wait in a lane, use the same lane to preserve their order.
         let lane = if pg.queued > 0 { pg.lane.unwrap_or(lane) } else { lane };
         pg.queued += 1;
         pg.lane = Some(lane);
@@ -395,7 +401,7 @@ impl Store {
         Ok(ticket)
     }
 
-    /// Finds a unit for a chunk that gets its first data, or keeps track of one that gives it up (S4).
+    /// Allocates a unit for a chunk that gets its first data, or records that the chunk releases its unit (S4).
     fn claim(&mut self, record: &mut Record) -> Result<(), ApplyError> {
         let claimed = self.chunks.get(&record.chunk).is_some_and(|entry| entry.claimed);
         if record.has_data() && (!claimed || record.empties_chunk()) {
@@ -412,7 +418,7 @@ impl Store {
         Ok(())
     }
 
-    /// Makes a change visible.
+    /// Makes a change visible to reads and listings.
     fn show(&mut self, ticket: Ticket, record: &Arc<Record>) {
         let pg = self.pgs.entry(record.pg).or_default();
         pg.visible.apply(record);

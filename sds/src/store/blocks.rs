@@ -1,4 +1,4 @@
-//! A set of a chunk's blocks, as a bit for each, and the constants of a block of zeros.
+//! A bitmap of a chunk's blocks, and constants for zero-filled blocks.
 
 use std::sync::LazyLock;
 
@@ -9,7 +9,7 @@ use super::types::BlockRange;
 
 const WORDS: usize = BLOCKS_PER_CHUNK as usize / 64;
 
-/// Blocks of one chunk.
+/// A bitmap with one bit for each block of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct BlockSet(pub(super) [u64; WORDS]);
 
@@ -69,7 +69,7 @@ pub(super) fn zero_crc() -> u32 {
     *CRC
 }
 
-/// `length` zeros, at most a chunk of them, without copying.
+/// Returns `length` zero bytes, at most one chunk's worth, without copying.
 pub(super) fn zeros(length: usize) -> Bytes {
     static ZEROS: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; CHUNK_SIZE as usize]));
     ZEROS.slice(..length)

@@ -1,17 +1,17 @@
-//! The checkpoint: carries what the journal holds to the data area and `sds_local.db`, then frees ring space (S13).
+//! Checkpoints: write journaled changes back to the data area and `sds_local.db`, then free ring space (S13).
 //!
-//! Order: capture durable state, oldest first -> write its blocks -> sync -> commit rows and the new tail in one synced
-//! batch -> only then forget the blocks in memory and move the tail. A crash anywhere before the commit leaves the old
-//! rows and the whole journal; replay then restores every block that was half written.
+//! One round: capture durable state, oldest first -> write its blocks -> sync -> commit the rows and the new tail in
+//! one synced batch -> drop the blocks from memory and advance the tail. A crash before the commit leaves the old rows
+//! and the whole journal, so replay restores every torn block.
 //!
-//! Incremental: each round takes a bounded amount, so a round is short and IO goes on beside it.
+//! Incremental: each round handles a bounded amount, so rounds are short and IO continues alongside.
 //!
-//! Late: a block that waits is often written again, or its neighbours are, and then both go in one write. So rounds run
-//! only while more than half of the ring is used, and what is left goes while the device rests, so that a burst
-//! finds an empty ring and a start has little to replay.
+//! Lazy: a waiting block or its neighbours are often written again, and those writes then coalesce. So rounds run only
+//! while more than half of the ring is used. The rest is written back while the device is idle, so that a burst finds
+//! an empty ring and a restart has little to replay.
 //!
-//! Steady: a journal write queues behind what the disk was given before. So a round hands over one slice of its blocks at a time,
-//! and the next when the disk has taken that. Slices grow only when the ring is about to be full.
+//! Paced: a journal write queues behind earlier disk writes. So a round submits one slice of its blocks at a time, and
+//! the next when that slice has completed. Slices grow only when the ring is nearly full.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -35,41 +35,41 @@ use super::{
 };
 use crate::device::{Op, Outcome};
 
-/// Blocks of one round, which share one flush and one commit.
+/// Data limit of one round. A round has one flush and one commit.
 const ROUND_BYTES: usize = 8 << 20;
-/// Rows of one round: bounds the batch (1.1 KiB each) and the time the capture takes on the data thread.
+/// Row limit of one round. Bounds the batch (1.1 KiB per row) and the capture time on the data thread.
 const ROUND_KEYS: usize = 2048;
 /// Blocks of one slice while the ring has room: about a millisecond of a solid-state disk's time.
 const SLICE_BLOCKS: usize = 64;
 
-/// See the module.
+/// Checkpoint scheduling state and the round in progress.
 #[derive(Default)]
 pub(super) struct Checkpoint {
     started: u64,
     completed: u64,
     active: Option<Active>,
-    /// None begins, unless a change waits for ring space: it waits for a checkpoint.
+    /// While set, a round starts only if a change is waiting for ring space, which only a checkpoint can free.
     held: bool,
-    /// Someone waits for ring space.
+    /// A change is waiting for ring space.
     wanted: bool,
-    /// Everything goes, however little: the store is being closed.
+    /// The store is closing: write back everything, however little.
     forced: bool,
-    /// Nothing was written for a while: goes on until the ring is nearly empty.
+    /// The device is idle: run rounds until the ring is nearly empty.
     resting: bool,
-    /// The next record's number when the owner last looked.
+    /// The next record number at the last idle check (`use_rest`).
     seen: u64,
 }
 
 struct Active {
     writes: VecDeque<BlockWrite>,
-    /// All blocks this round writes, until it is over.
+    /// All blocks that this round writes; kept until the round ends.
     writing: BTreeMap<UnitId, BlockSet>,
-    /// A slice is with the device.
+    /// A slice of writes is in flight.
     in_flight: bool,
     stage: Stage,
     rows: Batch,
     captured: Vec<(ChunkId, Vec<(u16, u64)>)>,
-    /// The same of layers above 0.
+    /// Like `captured`, for layers above 0: each slot written, with the number of the record that supplied its data.
     spots: Vec<(ChunkId, Vec<(Spot, u64)>)>,
     tail: Position,
 }
@@ -82,7 +82,7 @@ enum Stage {
     Committing,
 }
 
-/// Neighbouring blocks of one unit.
+/// A write of contiguous blocks in one unit.
 struct BlockWrite {
     unit: UnitId,
     first: u16,
@@ -106,18 +106,18 @@ impl Checkpoint {
         self.active.is_some()
     }
 
-    /// Whether the rows of a round are on their way.
+    /// Whether a round's metadata commit is in flight.
     #[cfg(test)]
     pub(super) fn is_committing(&self) -> bool {
         self.active.as_ref().is_some_and(|active| active.stage == Stage::Committing)
     }
 
-    /// Rounds done.
+    /// Returns the number of completed rounds.
     pub(super) const fn completed(&self) -> u64 {
         self.completed
     }
 
-    /// Once this many rounds are completed, none that runs now is left.
+    /// Returns the value that `completed` has once the round in progress, if any, has finished.
     pub(super) const fn over_after(&self) -> u64 {
         self.started
     }
@@ -146,7 +146,8 @@ impl Checkpoint {
         self.wanted || self.forced || self.resting
     }
 
-    /// Clients have to wait when 13 sixteenths of the ring are used, counting the room kept for one largest group.
+    /// Returns the slice size, which grows as the ring fills. Client writes block at 13/16 of the ring, counting the
+    /// space kept for one maximum-size journal group.
     const fn slice_blocks(&self, used: u64, ring_bytes: u64) -> usize {
         match (used + MAX_GROUP_BYTES as u64) * 16 / ring_bytes {
             _ if self.hurries() => 16 * SLICE_BLOCKS,
@@ -158,8 +159,8 @@ impl Checkpoint {
 }
 
 impl Store {
-    /// Notes how far the journal is, and empties the ring if nothing was written since the last call. The owner calls
-    /// it about each second.
+    /// Periodic housekeeping; the owner calls it about once a second. Records the journal position in `sds_local.db`.
+    /// If nothing was written since the last call, also persists watermarks and starts draining the ring.
     pub fn use_rest(&mut self) {
         let written = self.pipeline.records();
         self.checkpoint.resting = self.checkpoint.seen == written;
@@ -167,12 +168,12 @@ impl Store {
         if self.checkpoint.resting {
             self.persist_marks();
         }
-        // What was just committed has a note with it.
+        // Does nothing if `persist_marks` just committed a batch, because every batch records the journal position.
         self.note_journal();
         self.settle();
     }
 
-    /// Starts a round if one is due, and moves a running one on.
+    /// Starts a round if one is due, and advances the round in progress.
     pub(super) fn advance_checkpoint(&mut self) {
         if self.checkpoint.active.is_none() {
             self.start_checkpoint();
@@ -192,7 +193,8 @@ impl Store {
                 let mut blocks = BlockSet::default();
                 (write.first..).take(write.data.len()).for_each(|block| blocks.insert(block));
                 if self.readers.are_reading(write.unit, Some(&blocks), &self.awaits_readers) {
-                    // A reader that began before these blocks were in memory; its end is an event.
+                    // A read that started before these blocks were overwritten is still in flight. Retry on its
+                    // completion event.
                     active.writes.push_back(write);
                     continue;
                 }
@@ -261,11 +263,11 @@ impl Store {
         self.checkpoint.active = Some(active);
     }
 
-    /// Everything captured is in the data area for good: now the rows may say so.
+    /// Commits the round's rows and the new journal tail. All captured blocks must be durable in the data area.
     pub(super) fn commit_checkpoint(&mut self) {
         let Some(active) = &mut self.checkpoint.active else { return };
         active.stage = Stage::Committing;
-        // What was not captured, or changed since, keeps its journal groups.
+        // Keep the journal groups of rows that were not captured or have changed since.
         active.tail = self.dirty.oldest().map_or(self.pipeline.folded, |oldest| oldest.min(self.pipeline.folded));
         let mut rows = mem::take(&mut active.rows);
         let row = device_row(self.superblock.generation, active.tail, &self.sorted);
@@ -280,7 +282,7 @@ impl Store {
         for (id, blocks) in active.captured {
             let Some(chunk) = self.chunks.get_mut(&id) else { continue };
             for (block, record) in blocks {
-                // A block that was written again since stays: its newer bytes are not in the unit.
+                // Keep a block that was rewritten after the capture: its newer bytes are not in the unit yet.
                 if chunk.stable.overlay.get(&block).is_some_and(|dirty| dirty.record == record) {
                     chunk.stable.overlay.remove(&block);
                 }
@@ -304,7 +306,7 @@ impl Store {
 }
 
 impl Active {
-    /// Takes a chunk's journaled blocks; returns how many bytes.
+    /// Adds a chunk's journaled layer 0 blocks to the round. Returns their size in bytes.
     fn capture(&mut self, id: ChunkId, stable: &Stable) -> usize {
         let Some(unit) = stable.unit else { return 0 };
         if stable.overlay.is_empty() {
@@ -329,7 +331,7 @@ impl Active {
         stable.overlay.len() * BLOCK_SIZE as usize
     }
 
-    /// The same of layers above 0, and what their part of the row takes: it may be long.
+    /// Like `capture`, for layers above 0. The returned size includes the layers' part of the row, which may be large.
     fn capture_layers(&mut self, id: ChunkId, stable: &Stable) -> usize {
         let Some(layers) = &stable.layers else { return 0 };
         #[cfg(test)]
@@ -361,8 +363,8 @@ impl Active {
     }
 }
 
-/// The device's row: format u8, generation u64, tail lsn u64, tail sequence u64; in format 2 then one [`super::sort::Sorted`], which is the pool
-/// u32, the number of its groups u32, the record u64; in format 3 several after their number u32.
+/// Encodes the device row: format u8, generation u64, tail lsn u64, tail sequence u64. Format 2 appends one
+/// [`super::sort::Sorted`] (pool u32, PG count u32, record number u64); format 3 appends a u32 count and that many.
 pub(super) fn device_row(generation: u64, tail: Position, sorted: &SortedPools) -> Vec<u8> {
     let mut end = Vec::new();
     let mut out = vec![sorted.encode(&mut end)];
@@ -378,7 +380,7 @@ pub(super) const fn persisted(pg: &pg::Pg) -> &pg::Operations {
     &pg.durable
 }
 
-/// With a planted bug for the crash test to find.
+/// Test variant, with a planted bug that the crash test must find.
 #[cfg(test)]
 pub(super) fn persisted(pg: &pg::Pg) -> &pg::Operations {
     if super::tests::is_planted(super::tests::Bug::PersistVisibleOperations) { &pg.visible } else { &pg.durable }

@@ -1,8 +1,8 @@
-//! A chunk in memory: what is durable (`stable`), and the changes on top that are not durable yet (`pending`).
+//! A chunk in memory: its durable state (`stable`) and the changes on top that are not durable yet (`pending`).
 //!
-//! Readers see both; a checkpoint takes only what is durable, so it never writes over referenced bytes anything that
-//! the journal could lose (S13). Folding a record into `stable` is the same code when its group became durable and when
-//! replay finds it.
+//! Reads see both. A checkpoint captures only the durable state, so it never overwrites referenced bytes with data that
+//! the journal could still lose (S13). The same code (`fold`) applies a record to `stable` after its journal write
+//! completes and during replay.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,42 +27,42 @@ use super::{
 #[derive(Clone, Debug)]
 pub(super) struct Dirty {
     pub(super) data: Bytes,
-    /// The record that wrote it; tells a checkpoint whether it wrote the newest bytes.
+    /// Number of the record that wrote the block. A checkpoint uses it to detect that the block was rewritten.
     pub(super) record: u64,
 }
 
-/// What would survive a crash now.
+/// The durable state of a chunk stack, which would survive a crash.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stable {
     /// False until the first record, and again after a removal.
     pub(super) exists: bool,
     pub(super) version: Version,
-    /// Equals nothing, whatever `version` says (S10).
+    /// The chunk is being resynced and matches no version, regardless of `version` (S10).
     pub(super) unsynced: bool,
     pub(super) unit: Option<UnitId>,
     /// Blocks that were written; the others are zeros.
     pub(super) written: BlockSet,
-    /// Of the written blocks. None: no block was ever written.
+    /// Checksums of the written blocks; `None` if no block was written.
     pub(super) checksums: Option<Box<[u32; BLOCKS_PER_CHUNK as usize]>>,
     pub(super) overlay: BTreeMap<u16, Dirty>,
-    /// The last record folded in; replay skips up to it.
+    /// Number of the last record applied. Replay skips records up to this number.
     pub(super) record: u64,
-    /// What is above layer 0, which is all of the above; none: nothing.
+    /// The layers above 0, if any. `unit`, `written`, `checksums` and `overlay` describe layer 0.
     pub(super) layers: Option<Box<Layers>>,
 }
 
-/// A unit that a chunk let go, and whether its bytes are worth giving back to the file system.
+/// A unit that a chunk released, and whether to discard it so that the file system gets the space back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Freed {
     pub(super) unit: UnitId,
     pub(super) discard: bool,
-    /// Only these positions of a packed unit; none: all of it. Boxed, because a trimmed volume frees hundreds of thousands of
-    /// whole ones.
+    /// The released slots of a packed unit; `None` means the whole unit. Boxed because trimming a volume frees hundreds
+    /// of thousands of whole units.
     pub(super) spots: Option<Box<BlockSet>>,
 }
 
 impl Stable {
-    /// Applies a durable record. `placed`: its bytes are in that unit already, not in the journal.
+    /// Applies a durable record. `placed` is the unit to which its data was written directly, bypassing the journal.
     pub(super) fn fold(&mut self, record: &Record, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) {
         self.exists = true;
         self.record = number;
@@ -87,7 +87,7 @@ impl Stable {
         if let Some(above) = &record.above {
             self.fold_above(above, placed.is_some(), number, freed);
         }
-        // What an unsynced place lacks may still come, and zeros over it must be known then.
+        // Keep the zero markers of an unsynced chunk stack: the lower-layer data that they hide may still arrive.
         let whole = !self.unsynced;
         #[cfg(test)]
         let whole = whole || super::tests::is_planted(super::tests::Bug::TidyUnsynced);
@@ -109,7 +109,7 @@ impl Stable {
         self.layers = Some(layers);
     }
 
-    /// The unit of layer 0 becomes a packed one: no block moves, and what it has no block at is free for others.
+    /// Converts layer 0's unit into a packed unit for a merge. No block moves; unused slots are freed.
     fn hand_over(&mut self, layers: &mut Layers, freed: &mut Vec<Freed>) {
         let (Some(unit), Some(checksums)) = (self.unit.take(), self.checksums.take()) else { return };
         let written = std::mem::take(&mut self.written);
@@ -127,7 +127,7 @@ impl Stable {
             && self.unit != Some(unit)
             && !record.runs.is_empty()
         {
-            // The whole chunk went to a fresh unit. The old one is overwritten soon: not worth a discard.
+            // The whole chunk was written to a fresh unit. The old unit is reused soon, so a discard is not worthwhile.
             freed.extend(self.unit.replace(unit).map(|unit| Freed { unit, discard: false, spots: None }));
         }
         for run in &record.runs {
@@ -163,8 +163,8 @@ impl Stable {
         self.overlay.clear();
     }
 
-    /// The row of `sds_local.db`: format u8, pg 8, version 16, unsynced u8, unit u32, record u64, written 32 bytes, then
-    /// the checksums of the written blocks. In format 2 [`Layers::encode`] follows.
+    /// Encodes the chunk's row in `sds_local.db`: format u8, pg 8, version 16, unsynced u8, unit u32, record u64,
+    /// written 32 bytes, then the checksums of the written blocks. Format 2 appends [`Layers::encode`].
     pub(super) fn encode_row(&self, pg: PgId) -> Vec<u8> {
         let mut out = Vec::with_capacity(70 + 4 * BLOCKS_PER_CHUNK as usize);
         out.push(if self.layers.is_some() { LAYERED_ROW_FORMAT } else { ROW_FORMAT });
@@ -213,12 +213,12 @@ impl Stable {
         Ok((pg, Self { exists: true, version, unsynced, unit, written, checksums, overlay, record, layers }))
     }
 
-    /// How many layers above 0 there are.
+    /// Returns the number of layers above 0.
     pub(super) fn layers(&self) -> usize {
         self.layers.as_ref().map_or(0, |layers| layers.all.len())
     }
 
-    /// Where each block of layer 0 comes from.
+    /// Returns the location of each layer 0 block in `range`.
     pub(super) fn sources(&self, range: BlockRange) -> Vec<Source> {
         let checksum = |block: u16| self.checksums.as_ref().map_or(0, |all| all[usize::from(block)]);
         range
@@ -247,19 +247,19 @@ pub(super) struct Pending {
     pub(super) record: Arc<Record>,
 }
 
-/// See the module.
+/// A chunk stack's in-memory entry: durable state plus pending changes.
 #[derive(Debug)]
 pub(super) struct Chunk {
     pub(super) pg: PgId,
     pub(super) stable: Stable,
-    /// In order; each becomes part of `stable` in this order.
+    /// Changes in submission order, which is also the order in which they are applied to `stable`.
     pub(super) pending: VecDeque<Pending>,
-    /// With everything pending done: does the chunk have a unit?
+    /// Whether the chunk has a unit once all pending changes are applied.
     pub(super) claimed: bool,
-    /// A change's bytes are on the way to the data area; later ones of this chunk wait in `held`.
+    /// A direct write to the data area is in flight; later changes of this chunk wait in `held`.
     pub(super) placing: bool,
     pub(super) held: VecDeque<super::pipeline::Work>,
-    /// Only while something is pending in a place with layers: `stable` with all of it done.
+    /// `stable` with all pending changes applied. Kept only while a chunk stack with layers has pending changes.
     shown: Option<Box<Stable>>,
 }
 
@@ -291,7 +291,7 @@ impl Chunk {
         Self { pg, stable, pending: VecDeque::new(), claimed, placing: false, held: VecDeque::new(), shown: None }
     }
 
-    /// A change becomes visible.
+    /// Appends a pending change, which makes it visible to reads.
     pub(super) fn show(&mut self, pending: Pending) {
         if self.shown.is_none() && (self.stable.layers.is_some() || pending.record.above.is_some()) {
             let mut shown = self.stable.clone();
@@ -304,7 +304,7 @@ impl Chunk {
         self.pending.push_back(pending);
     }
 
-    /// The oldest change is durable.
+    /// Applies the oldest pending change, which has become durable, to `stable`. Returns its ticket.
     pub(super) fn fold(&mut self, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) -> Option<Ticket> {
         let Pending { ticket, record } = self.pending.pop_front()?;
         self.stable.fold(&record, placed, number, freed);
@@ -314,12 +314,12 @@ impl Chunk {
         Some(ticket)
     }
 
-    /// Of a place with layers: as it is with everything pending done. Of others only what is durable.
+    /// Returns the state including pending changes if the chunk stack has layers, and otherwise only the durable state.
     pub(super) fn shown(&self) -> &Stable {
         self.shown.as_deref().unwrap_or(&self.stable)
     }
 
-    /// Its state with everything pending done.
+    /// Returns the chunk's state including pending changes.
     pub(super) fn state(&self) -> ChunkState {
         let (mut exists, mut version, mut unsynced) = (self.stable.exists, self.stable.version, self.stable.unsynced);
         for pending in &self.pending {
@@ -341,7 +341,7 @@ impl Chunk {
         }
     }
 
-    /// Where each block of a range comes from, with everything pending done.
+    /// Returns the location of each layer 0 block in `range`, including pending changes.
     pub(super) fn sources(&self, range: BlockRange) -> Vec<Source> {
         if let Some(shown) = &self.shown {
             return shown.sources(range);
@@ -366,7 +366,8 @@ impl Chunk {
         sources
     }
 
-    /// Whether zeros written by this record leave no block with data, with everything pending done before it.
+    /// Whether `record`, applied after all pending changes, zeroes the last blocks with data without covering the whole
+    /// chunk.
     pub(super) fn is_emptied_by(&self, record: &Record) -> bool {
         if !self.claimed || record.runs.is_empty() || record.has_data() || record.empties_chunk() {
             return false;
@@ -376,7 +377,7 @@ impl Chunk {
         (0..).zip(sources).all(|(block, source)| matches!(source, Source::Hole) || zeroed(block))
     }
 
-    /// Gives back what queues and maps keep for more: most of a million chunks are not written to.
+    /// Frees the spare capacity of queues and maps: a device has up to a million chunks, and most are idle.
     pub(super) fn rest(&mut self) {
         if self.stable.overlay.is_empty() {
             // An emptied map keeps a node: half a kilobyte.
@@ -392,13 +393,13 @@ impl Chunk {
         self.shown.is_some()
     }
 
-    /// Whether nothing is left of it.
+    /// Whether the chunk was removed and has no pending changes, so that its entry can be dropped.
     pub(super) fn is_gone(&self) -> bool {
         !self.stable.exists && self.pending.is_empty()
     }
 }
 
-/// The bytes of blocks none of which is on disk.
+/// Concatenates the blocks' bytes. Holes and blocks that are on disk come out as zeros.
 pub(super) fn assemble(sources: &[Source]) -> Bytes {
     match sources {
         [Source::Memory { data, .. }] => data.clone(),
@@ -416,7 +417,7 @@ pub(super) fn assemble(sources: &[Source]) -> Bytes {
     }
 }
 
-/// A chunk's key in maps and rows: ordered so that a volume tree's chunks are neighbours.
+/// Encodes a chunk's row key, big-endian so that a volume tree's chunks are adjacent.
 pub(super) fn row_key(chunk: ChunkId) -> Vec<u8> {
     let mut key = Vec::with_capacity(20);
     key.extend_from_slice(&chunk.vtree.0.to_be_bytes());

@@ -1,8 +1,9 @@
-//! Makes whole units of many free positions. A deleted snapshot leaves holes in packed units: good for blocks of further layers, while
-//! new chunks of volumes without snapshots need units.
+//! Compaction: turns scattered free slots into free units. Deleting a snapshot leaves holes in packed units. Layers
+//! above 0 can reuse those holes, but new chunks of volumes without snapshots need whole units.
 //!
-//! When units are short, the emptiest packed ones are chosen, and what they still hold is written elsewhere, through the journal like any
-//! small write. The version of a place stays, and nobody sees it. The owner goes over the places, as it does for merging.
+//! When units run short, the emptiest packed units are chosen and their remaining blocks are rewritten elsewhere,
+//! through the journal like any small write. Versions and visible content do not change. The owner drives the scan over
+//! the chunk stacks, as it does for merging.
 
 use std::ops::Bound;
 
@@ -26,14 +27,14 @@ use crate::device::{DeviceError, Done, Op};
 const SHORT: usize = 8;
 /// While clients have at most 1/n of the units left, every hole is reclaimed, and sweeps are faster.
 const URGENT: usize = 32;
-/// An urgent sweep scans this many times as many places in one call, because writes may be waiting for its end.
+/// An urgent sweep scans this many times more chunk stacks per call, because writes may be waiting for it to finish.
 const URGENT_SPEEDUP: usize = 16;
-/// Units that are emptied in one sweep over all places.
+/// Maximum number of units emptied in one sweep over all chunk stacks.
 const UNITS_AT_ONCE: usize = 1024;
-/// Blocks on their way: a mebibyte of reads beside everything else.
+/// Limit on block relocations in flight: 1 MiB of reads on top of other IO.
 const MAX_MOVING: usize = 256;
 
-/// A block that is read to be written elsewhere.
+/// A block that compaction has read in order to relocate it.
 #[derive(Debug)]
 pub(super) struct Moving {
     place: ChunkId,
@@ -43,13 +44,15 @@ pub(super) struct Moving {
 }
 
 impl Store {
-    /// Sets the number of units that clients do not get. Compaction must begin before clients reach them.
+    /// Sets the number of spare units, which client writes may not use. Compaction must begin before only those are
+    /// left.
     pub const fn set_spare_units(&mut self, spare: usize) {
         self.space.spare = spare;
     }
 
-    /// Moves blocks out of units that are being emptied, in the next places after this one; takes as long as a scan of `most` full
-    /// places. A sweep begins without `after`, and only when units are short. Returns the last place, or none at the end.
+    /// Runs one compaction step over the chunk stacks after `after`, costing about as much as a scan of `most` full
+    /// stacks. `None` starts a sweep, but only if units are short. Returns the last stack scanned, or `None` when the
+    /// sweep is over.
     pub fn compact_some(&mut self, after: Option<ChunkId>, most: usize) -> Option<ChunkId> {
         let urgent = self.space.is_below(URGENT);
         if after.is_none() {
@@ -110,7 +113,8 @@ impl Store {
         self.device.submit(Op::Read { offset, length: BLOCK_SIZE as usize }, Box::new(done));
     }
 
-    /// The block has been read. It stays where it is if it has changed since, or cannot be read: a scrub mends it (S13).
+    /// Writes a block that compaction has read to a new slot. Skips it if it has changed since or is unreadable; a
+    /// scrub repairs unreadable blocks (S13).
     pub(super) fn move_block(&mut self, Moving { place, layer, held, data }: Moving) {
         self.moving -= 1;
         let Some(entry) = self.chunks.get(&place).filter(|entry| matches!(entry.state(), ChunkState::At(_))) else {
@@ -124,7 +128,7 @@ impl Store {
             return;
         }
         let mut record = Record::new(Kind::Blocks, entry.pg, place);
-        // Nothing that was promised, and no other unit: it stays then.
+        // Do not use reserved slots or a new unit. Without a free slot the block stays where it is.
         let Some(spot) = self.packed.take_unpromised() else { return };
         record.above = Some(Box::new(Above {
             runs: vec![LayerRun { layer, run, hides: true }],
@@ -132,7 +136,7 @@ impl Store {
             ..Above::default()
         }));
         if self.submit(record, Lane::Replication).is_err() {
-            // Its group is being dropped, or the device is out of service.
+            // The PG is being dropped, or the device is out of service.
             self.return_spots(vec![spot]);
         }
     }

@@ -1,7 +1,8 @@
 //! The newest configuration of each placement group that this device has acted in, or is about to (S19).
 //!
-//! A restored MDM knows only configurations of before its backup; these rows are what it is told of later ones. They are
-//! lost together with the chunk table and never alone: a device without its data must not claim a place in a group.
+//! A restored MDM knows only the configurations in its backup, and learns later ones from these rows. They share a
+//! database with the chunk table, so both are lost together: a device without its data must not claim membership in a
+//! PG.
 //!
 //! Row in `configs`, key as in `pgs`: format u8, then the fields of [`RememberedConfig`] in their order.
 
@@ -21,29 +22,29 @@ use super::{
 
 const ROW_FORMAT: u8 = 1;
 
-/// A configuration as this device knows it.
+/// A PG configuration as this device persists it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RememberedConfig {
-    /// The generation of the cluster that made it; orders epochs before the epoch does.
+    /// The cluster generation in which it was made. Takes precedence over the epoch when configurations are compared.
     pub generation: ClusterGeneration,
-    /// Its epoch there.
+    /// The PG's epoch within that generation.
     pub epoch: Epoch,
-    /// Who may serve.
+    /// The primary, if there is one.
     pub primary: Option<DeviceId>,
-    /// Who holds every acknowledged write.
+    /// The replicas that have every acknowledged write.
     pub in_sync: Vec<Member>,
-    /// Where copies belong.
+    /// The devices assigned to hold replicas.
     pub replicas: Vec<DeviceId>,
-    /// Travels with acknowledgements (S14).
+    /// The volatility id, which is sent with write acknowledgements (S14).
     pub volatility: VolatilityId,
-    /// This device is the primary: from here on it may answer IO in this epoch (S11).
+    /// This device is the primary and may have served IO in this epoch (S11).
     pub served: bool,
 }
 
 wire_fields!(RememberedConfig { generation, epoch, primary, in_sync, replicas, volatility, served });
 
 impl RememberedConfig {
-    /// Which of two is newer.
+    /// Returns the sort key: a newer configuration has a greater key.
     pub const fn order(&self) -> (ClusterGeneration, Epoch) {
         (self.generation, self.epoch)
     }
@@ -67,12 +68,12 @@ impl RememberedConfig {
 }
 
 impl Store {
-    /// Makes configurations durable, all or none; `done` is called once they are. Calls complete in their order.
+    /// Persists configurations atomically and calls `done` with the result. Calls complete in order.
     pub fn remember(&self, configs: &[(PgId, RememberedConfig)], done: Committed) {
         self.remember_with_trees(configs, &[], done);
     }
 
-    /// [`Self::remember`] with trees in the same batch (L13). A tree without a record is forgotten.
+    /// Like [`Self::remember`], and persists volume trees in the same batch (L13). `None` deletes a tree's row.
     pub fn remember_with_trees(
         &self,
         configs: &[(PgId, RememberedConfig)],
@@ -84,14 +85,14 @@ impl Store {
         self.commit(batch, done);
     }
 
-    /// Deletes the row of a group, durably; `done` is called once it is. In one order with [`Self::remember`]. Before any of
-    /// the group's data goes: what is left of a copy must not claim a place in a group (S19).
+    /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::remember`]. Must precede the
+    /// removal of the PG's data, so that a partial replica never claims membership (S19).
     pub fn forget_config(&self, pg: PgId, done: Committed) {
         let batch = Batch { rows: vec![(Table::Configs, row_key(pg), None)] };
         self.commit(batch, done);
     }
 
-    /// `remember` or `forget_config` failed: what is durable is not known any more.
+    /// Poisons the store after `remember` or `forget_config` failed, because the durable state is then unknown.
     pub fn could_not_remember(&mut self, error: MetaError) {
         self.fail("a metadata commit", error);
     }

@@ -1,4 +1,4 @@
-//! What can go wrong at the store's boundary: at open, at a change, at a read, and for good.
+//! The store's errors: opening, changing, reading, and fatal IO failures (poisoning).
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -11,23 +11,23 @@ use pflex_proto::{
 use super::superblock::Superblock;
 use crate::device::DeviceError;
 
-/// A device that is not opened or not formatted. It is left untouched.
+/// Why a device could not be opened or formatted. The device is left untouched.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The operating system refused.
+    /// A file operation failed.
     #[error("cannot {action} {path}")]
     File {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// Its error.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The path names a disk, or is a symbolic link, and nothing is there. It may still appear.
+    /// The path names a disk or is a symbolic link, and the disk is absent. It may still appear.
     #[error("the disk is missing; attach it, or correct `path` in its `[[device]]` entry")]
     Missing,
-    /// Another process has it.
+    /// The device is in use by another process or by the kernel.
     #[error(
         "{path} is in use by another process, a mounted file system or a volume manager; `lsblk` and `fuser` show which"
     )]
@@ -35,114 +35,114 @@ pub enum OpenError {
         /// The file.
         path: PathBuf,
     },
-    /// No superblock at all.
+    /// The device has no superblock.
     #[error("this is not a device of pflex: no superblock")]
     NotFormatted,
-    /// Formatting would destroy what is there.
+    /// The device has a superblock, so formatting would destroy data.
     #[error("this is already a device of cluster {cluster}")]
     AlreadyFormatted {
-        /// Whose.
+        /// The cluster that owns the device.
         cluster: ClusterId,
     },
-    /// It belongs elsewhere.
+    /// The device belongs to another cluster.
     #[error("the device belongs to cluster {found}, not to {expected}")]
     OtherCluster {
-        /// In the superblock.
+        /// The cluster in the superblock.
         found: ClusterId,
-        /// Of this process.
+        /// This process's cluster.
         expected: ClusterId,
     },
-    /// It was made for another server, and nothing here knows it.
+    /// The device was formatted for another server and has no row in this server's `sds_local.db`.
     #[error(
         "the device belongs to SDS {found}, this is SDS {expected}; attach it there, or drain and remove it there before you reuse it"
     )]
     OtherServer {
-        /// In the superblock.
+        /// The server in the superblock.
         found: SdsId,
-        /// Of this process.
+        /// This server.
         expected: SdsId,
     },
-    /// What this server has of the device is missing, incomplete or older than it must be: acknowledged writes are not in
-    /// it. They may be nowhere else, or be back with the right directory, so the device is only emptied when somebody who
-    /// knows says so ([`IfIncomplete::Empty`](super::IfIncomplete)).
+    /// The device's files or metadata are missing, incomplete or stale, so acknowledged writes are absent. Those writes
+    /// may exist nowhere else, or may return once the right directory is mounted. So the device is reinitialised only
+    /// on the caller's request ([`IfIncomplete::Empty`](super::IfIncomplete)).
     #[error("{what}")]
     Incomplete {
-        /// The newest sound one that was found: who the device is.
+        /// The newest valid superblock found, which identifies the device.
         superblock: Box<Superblock>,
         /// What is missing, where, and what would bring it back.
         what: String,
     },
-    /// The cluster has forgotten it, and what it holds.
+    /// The MDM has no record of the device or its data.
     #[error(
         "device {device} is not part of this cluster any more; take it out of the configuration. If it was removed on purpose, \
          wipe it to use it again; if the MDMs have lost their state, rebuild it with `pflex cluster restore --from-servers`"
     )]
     Removed {
-        /// Its number in the superblock.
+        /// The device id in the superblock.
         device: DeviceId,
     },
-    /// It is not made or opened before something else is there.
+    /// The device cannot be formatted or opened until a precondition is met.
     #[error("{what}")]
     Waits {
-        /// For what.
+        /// Describes what is being waited for.
         what: String,
     },
-    /// No new device is made here, because space that it has may not stay its own.
+    /// Formatting was refused because the backing storage may be thinly provisioned.
     #[error("no device is made here, because {doubt}. `allow_thin = true` in its entry makes one all the same")]
     Thin {
-        /// Why.
+        /// Why the space is not guaranteed.
         doubt: crate::device::ground::Doubt,
     },
     /// Written by a later release.
     #[error("the device has format {found}, this release knows up to {known}")]
     NewerFormat {
-        /// In the superblock.
+        /// The format in the superblock.
         found: u32,
-        /// The newest known.
+        /// The newest format that this release reads.
         known: u32,
     },
-    /// A superblock is there and neither copy is sound.
+    /// A superblock exists, but its copies are invalid or contradict each other.
     #[error("the superblock is damaged: {reason}")]
     Damaged {
-        /// How.
+        /// Describes the damage.
         reason: String,
     },
-    /// A sound superblock copy that was made for another place: of another device.
+    /// A valid superblock copy was written for another offset, so it belongs to another device.
     #[error("the superblock copy at {at} was written for {own}")]
     Misplaced {
-        /// Where it is.
+        /// The offset at which the copy was found.
         at: u64,
-        /// Where it belongs.
+        /// The offset recorded in the copy.
         own: u64,
     },
-    /// Smaller than the superblock says, or than a device can be.
+    /// The device is smaller than its superblock says, or than the minimum size.
     #[error("the device has {bytes} bytes where {needed} are needed")]
     TooSmall {
-        /// Its size.
+        /// The device's size.
         bytes: u64,
-        /// The least.
+        /// The required size.
         needed: u64,
     },
     /// A part of the journal that was acknowledged cannot be replayed.
     #[error("the journal is corrupt: group {sequence} at {offset} cannot be read, yet later ones exist")]
     JournalCorrupt {
-        /// The group that should be there.
+        /// Sequence number of the unreadable journal group.
         sequence: u64,
-        /// Where.
+        /// Its expected offset on the device.
         offset: u64,
     },
-    /// A journal record or metadata row that says something impossible.
+    /// Journal records or metadata rows violate an invariant.
     #[error("the store's metadata is inconsistent: {reason}")]
     Inconsistent {
-        /// What.
+        /// Describes the inconsistency.
         reason: String,
     },
     /// A record or row does not decode.
     #[error("a {what} does not decode")]
     Codec {
-        /// Of which kind.
+        /// The kind of record or row.
         what: &'static str,
-        /// How.
+        /// The decoding error.
         source: CodecError,
     },
     /// The disk failed.
@@ -157,7 +157,7 @@ pub enum OpenError {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the local metadata store failed: {message}")]
 pub struct MetaError {
-    /// What it said.
+    /// The database's error message.
     pub message: String,
 }
 
@@ -176,61 +176,62 @@ impl From<WalError> for MetaError {
     }
 }
 
-/// A change that was not made. Nothing was changed.
+/// Why a change was refused. The store is unchanged.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApplyError {
     /// No unit is free for another chunk (S4).
     #[error("no space for another chunk on device {device}")]
     NoSpace {
-        /// Which device.
+        /// The full device.
         device: DeviceUuid,
     },
-    /// Versions only grow by writes (S4).
+    /// A write must have a higher version than the chunk (S4).
     #[error("chunk {chunk} is at version {present}, the write has {offered}")]
     StaleVersion {
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// What it has.
+        /// The chunk's current version.
         present: Version,
-        /// What the write has.
+        /// The write's version.
         offered: Version,
     },
-    /// Ordered writes go to synced chunks, synced blocks to unsynced ones, repairs to the version they were read at.
+    /// Ordered writes need a synced chunk, resync writes an unsynced one, and repairs the version at which their data
+    /// was read.
     #[error("chunk {chunk} is not in the state this change needs: {needs}")]
     WrongState {
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// What it should be.
+        /// The required state.
         needs: &'static str,
     },
-    /// A chunk belongs to one placement group.
+    /// The change names a different PG than the chunk belongs to.
     #[error("chunk {chunk} is in placement group {present}, not in {offered}")]
     WrongPg {
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// Where it is.
+        /// The PG that has the chunk.
         present: PgId,
-        /// What the change says.
+        /// The PG named by the change.
         offered: PgId,
     },
-    /// Lengths of blocks, data and checksums that do not agree.
+    /// A run's data or checksums do not match its block count.
     #[error("a run of chunk {chunk} has data or checksums of another length than its blocks")]
     BadRun {
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
     },
     /// The placement group is being dropped.
     #[error("placement group {pg} is being dropped")]
     Dropping {
-        /// Which.
+        /// The placement group.
         pg: PgId,
     },
-    /// One change that no journal group can hold.
+    /// The change does not fit into one journal group.
     #[error("a change of {bytes} bytes exceeds the journal's largest group of {limit}")]
     TooLarge {
-        /// Its size.
+        /// The change's encoded size.
         bytes: usize,
-        /// The bound.
+        /// The maximum size.
         limit: usize,
     },
     /// The device is out of service.
@@ -238,27 +239,27 @@ pub enum ApplyError {
     Poisoned(#[from] Poison),
 }
 
-/// A read that has no data.
+/// Why a read failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
     /// The bytes on disk are not those that were written. They are never returned.
     #[error("block {block} of chunk {chunk} is corrupt: checksum {found:08x}, expected {expected:08x}")]
     Corrupt {
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// Which block of it.
+        /// The block's index in the chunk.
         block: u16,
-        /// What was written.
+        /// The stored checksum.
         expected: u32,
-        /// What is there.
+        /// The checksum of the bytes read.
         found: u32,
     },
     /// The disk failed to read.
     #[error("chunk {chunk} cannot be read")]
     Device {
-        /// Which chunk.
+        /// The chunk.
         chunk: ChunkId,
-        /// Why.
+        /// The device's error.
         source: DeviceError,
     },
     /// The device is out of service.
@@ -266,13 +267,13 @@ pub enum ReadError {
     Poisoned(#[from] Poison),
 }
 
-/// A write, flush or metadata commit failed: what is durable is not known any more, so the store stops. Never retried.
+/// A write, flush or metadata commit failed. The durable state is unknown, so the store stops and never retries.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{during} failed; the device is out of service until it is opened again")]
 pub struct Poison {
-    /// What was going on.
+    /// The operation that failed.
     pub during: &'static str,
-    /// Why.
+    /// The underlying error.
     #[source]
     pub cause: Arc<dyn std::error::Error + Send + Sync>,
 }

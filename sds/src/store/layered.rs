@@ -1,7 +1,8 @@
-//! Changes of layers above 0, and their merging.
+//! Writing and merging layers above 0.
 //!
-//! A change names a chunk: tree, layer and index. The place, which is the chunk of layer 0, has the version, the state and the order of
-//! all its layers (L8). Merging changes nothing that a volume sees, so each copy does it by itself, one record for a place (L11).
+//! A change names a chunk by tree, layer and index. Version, state and write order belong to the whole chunk stack,
+//! which has the id of its layer 0 chunk (L8). Merging does not change what any volume sees, so each replica merges
+//! independently, with one record per chunk stack (L11).
 
 use std::ops::Bound;
 
@@ -24,26 +25,27 @@ use super::{
 /// A large run gets a free unit instead of scattered holes while clients have more than 1/n of the units left.
 const CONTIGUOUS_ABOVE: usize = 16;
 
-/// What a living layer has of a place, whatever it was merged from: equal on copies that are equal.
+/// Digest of one live layer of a chunk stack. Replicas with equal content have equal digests, however far each has
+/// merged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerSums {
-    /// Which; one that the tree does not know yet has its own number.
+    /// The live layer. A layer that the tree does not know yet keeps its own number.
     pub layer: LayerId,
-    /// Blocks with data, a bit each.
+    /// Bitmap of the blocks with data.
     pub written: [u64; BLOCK_WORDS],
-    /// Zeros that hide data below.
+    /// Bitmap of the zero markers that hide data of lower layers.
     pub zeroed: [u64; BLOCK_WORDS],
     /// CRC32C of the written blocks.
     pub sums: Vec<u32>,
 }
 
-/// The chunk that has what all layers of a MiB share.
+/// Returns the id of the chunk stack that contains `chunk`: the same id with layer 0.
 pub(super) const fn place_of(chunk: ChunkId) -> ChunkId {
     ChunkId { layer: LayerId(0), ..chunk }
 }
 
 impl Record {
-    /// Adds what a layer gets.
+    /// Adds a run for any layer to the record.
     pub(super) fn put(&mut self, change: LayerRun) {
         if change.layer == LayerId(0) {
             self.runs.push(change.run);
@@ -52,7 +54,8 @@ impl Record {
         }
     }
 
-    /// Adds what the layer of this chunk gets. Where nothing is below, zeros are nothing.
+    /// Adds a run for `chunk`'s layer. Zeros become zero markers only over blocks in `below`; other blocks are just
+    /// unmapped.
     pub(super) fn write(&mut self, chunk: ChunkId, run: Run, below: &BlockSet) {
         let layer = chunk.layer;
         if layer == LayerId(0) {
@@ -76,11 +79,11 @@ impl Record {
 }
 
 impl Store {
-    /// [`Self::apply`] for a volume with layers, whose head has this view: zeros over nothing leave no note, however often a file
-    /// system trims what it does not use.
+    /// Like [`Self::apply`], for a volume with layers whose head has `view`. Zeroing blocks that show no lower-layer
+    /// data records no zero markers, so repeated TRIMs of unused space take no metadata.
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn apply_through(&mut self, write: OrderedWrite, view: &View) -> Result<Ticket, ApplyError> {
         if write.run.data.is_some() || write.chunk.layer == LayerId(0) {
             return self.apply(write);
@@ -91,10 +94,10 @@ impl Store {
         self.apply_over(write, &below)
     }
 
-    /// [`Self::fix_chunk`] for a place with layers: `above` has what differs in those above 0.
+    /// Like [`Self::fix_chunk`], for a chunk stack with layers. `above` holds the differing runs of layers above 0.
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn fix_place(&mut self, fix: Fix, above: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
         self.chunk_state(fix.pg, fix.chunk)?;
         let kind = if fix.version.is_some() { Kind::Fix } else { Kind::Remove };
@@ -108,10 +111,10 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// [`Self::write_blocks`] for any layers of an unsynced place.
+    /// Like [`Self::write_blocks`], for any layers of an unsynced chunk stack.
     ///
     /// # Errors
-    /// Nothing has changed then.
+    /// The store is unchanged on error.
     pub fn write_layers(&mut self, pg: PgId, place: ChunkId, runs: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
         if self.chunk_state(pg, place)? != ChunkState::Unsynced {
             return Err(ApplyError::WrongState { chunk: place, needs: "unsynced" });
@@ -121,7 +124,7 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Whether these blocks of a chunk can be written without room for more (S4).
+    /// Whether these blocks of a chunk can be written without allocating space (S4).
     pub fn has_room(&self, chunk: ChunkId, range: BlockRange) -> bool {
         let Some(entry) = self.chunks.get(&place_of(chunk)) else { return false };
         if chunk.layer == LayerId(0) {
@@ -131,8 +134,8 @@ impl Store {
         layer.is_some_and(|layer| range.blocks().all(|block| layer.find(block).is_some()))
     }
 
-    /// Promises room for so many blocks of layers above 0, if more than `keep` units stay untouched. Each write asks for itself and
-    /// takes the promise back when it is applied or given up (L14). Not persisted.
+    /// Reserves `blocks` slots for layers above 0, leaving `keep` units free. Returns `false` if there is no space.
+    /// Each write has its own reservation, released when the write is applied or abandoned (L14). Not persisted.
     pub fn reserve_blocks(&mut self, pg: PgId, blocks: usize, keep: usize) -> bool {
         let more = self.packed.units_owed(blocks).saturating_sub(self.space.promised);
         if more > 0 && self.space.available() < more + keep {
@@ -143,20 +146,20 @@ impl Store {
         true
     }
 
-    /// Takes back a promise of [`Self::reserve_blocks`]; none: all of the group.
+    /// Releases `blocks` slots reserved by [`Self::reserve_blocks`], or all of the PG's if `None`.
     pub fn release_blocks(&mut self, pg: PgId, blocks: Option<usize>) {
         self.packed.release(pg, blocks);
         self.balance();
     }
 
-    /// What is promised and not free in packed units needs free ones.
+    /// Recomputes how many free units are needed for reserved slots that do not fit into existing packed units.
     pub(super) const fn balance(&mut self) {
         self.space.promised = self.packed.units_owed(0);
     }
 
-    /// Merges what counts as one by these trees, in the next places after this one. Looks at `most` of them; returns the last one, or
-    /// none at the end. The trees must be known to all servers (L11). Places that are being filled are left alone, and those that `stays`
-    /// names.
+    /// Merges layers that `trees` treats as one, in up to `most` chunk stacks after `after`. Returns the last stack
+    /// examined, or `None` at the end. All servers must know the trees (L11). Skips unsynced stacks and those for which
+    /// `stays` is true.
     ///
     /// # Errors
     /// Only when the store is poisoned.
@@ -172,14 +175,14 @@ impl Store {
             let from = last.map_or(Bound::Unbounded, Bound::Excluded);
             let Some((id, entry)) = self.chunks.range((from, Bound::Unbounded)).next() else { return Ok(None) };
             let Some(tree) = trees(id.vtree).filter(|tree| !tree.gone.is_empty()) else {
-                // There may be a million places of it.
+                // Skip the whole tree, which may have a million chunk stacks.
                 last = Some(ChunkId { vtree: id.vtree, layer: LayerId(u32::MAX), index: ChunkIndex(u64::MAX) });
                 continue;
             };
             (last, looked) = (Some(*id), looked + 1);
             let dropping = self.pgs.get(&entry.pg).is_some_and(|pg| pg.dropping);
             let merges = merges(tree, entry.shown(), id.index);
-            // What is pending in layer 0 may still go to another unit.
+            // A pending layer 0 write may still move the chunk to another unit.
             let moves = merges.iter().any(|merge| merge.from == LayerId(0)) && !entry.pending.is_empty();
             if merges.is_empty()
                 || moves
@@ -196,7 +199,7 @@ impl Store {
         Ok(last)
     }
 
-    /// What the living layers of a place have, as after every change asked for so far.
+    /// Returns the digests of a chunk stack's live layers, including pending changes.
     pub fn sums(&self, place: ChunkId, tree: &Tree) -> Vec<LayerSums> {
         let Some(entry) = self.chunks.get(&place) else { return Vec::new() };
         let mut all = entry.with_pending();
@@ -218,8 +221,8 @@ impl Store {
         });
         let above = all.layers.iter().flat_map(|layers| &layers.all).map(|layer| {
             let living = living(layer.number);
-            // Copies that merged at other times may have more notes: only those count that hide something.
-            // Of a layer that the tree does not know yet nobody can say what it hides: all of them count.
+            // Replicas that merged at other times may have extra zero markers, so count only those that hide data. For
+            // a layer that the tree does not know yet this cannot be decided, so count all.
             let mut zeroed = layer.zeroed;
             if tree.counts(layer.number) != Counts::Newer {
                 zeroed.intersect(&all.written_below(&tree.view(living), layer.number, place.index));
@@ -233,7 +236,7 @@ impl Store {
         sums
     }
 
-    /// The layers that a place has, in rising order, as after every change asked for so far.
+    /// Lists a chunk stack's layers in ascending order, including pending changes.
     pub fn layers_of(&self, place: ChunkId) -> Vec<LayerId> {
         let Some(entry) = self.chunks.get(&place) else { return Vec::new() };
         let all = entry.with_pending();
@@ -241,7 +244,8 @@ impl Store {
         base.into_iter().chain(all.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number)).collect()
     }
 
-    /// Which layer has the bytes that are seen of a block, and their checksum; none: it is zeros.
+    /// Returns the layer that supplies a block in `view` and the block's checksum, or `None` if the block reads as
+    /// zeros.
     pub fn holder(&self, view: &View, place: ChunkId, block: u16) -> Option<(LayerId, u32)> {
         let all = self.chunks.get(&place)?.with_pending();
         let sees = |layer| block < view.blocks(layer, place.index);
@@ -253,7 +257,8 @@ impl Store {
         Some((LayerId(0), all.checksums.filter(|_| here)?[usize::from(block)]))
     }
 
-    /// Gives each block of a layer above 0 its spot: the one that it has, or a free one. Returns those that were free (S4).
+    /// Assigns a slot to each block that the record writes above layer 0: its existing slot, or a free one. Returns the
+    /// newly allocated slots (S4).
     pub(super) fn find_spots(&mut self, record: &mut Record) -> Result<Vec<Spot>, ApplyError> {
         let Some(above) = record.above.as_mut().filter(|above| above.spots.is_empty()) else { return Ok(Vec::new()) };
         let no_space = ApplyError::NoSpace { device: self.superblock.uuid };
@@ -271,10 +276,11 @@ impl Store {
         if missing > 0 && owed > self.space.available() {
             return Err(no_space);
         }
-        // Some may be promised ones: what they were promised for fits into what is left.
+        // The units taken below may be ones held for slot reservations. The check above ensures that those reservations
+        // still fit.
         self.space.promised = 0;
         while self.packed.count() < missing {
-            // What is reserved for layer 0 is not for others.
+            // Use an id that has no reservation, so that a unit reserved for layer 0 is not consumed.
             let chunk = ChunkId { layer: LayerId(u32::MAX), ..record.chunk };
             let Some(unit) = self.space.take(record.pg, chunk) else {
                 self.balance();
@@ -311,7 +317,7 @@ impl Store {
         Ok(fresh)
     }
 
-    /// The change that they were for is refused.
+    /// Frees the slots that were allocated for a change which was then refused.
     pub(super) fn return_spots(&mut self, spots: Vec<Spot>) {
         for spot in spots {
             if self.packed.give_back(spot.unit, &spot.alone()) {
@@ -323,7 +329,7 @@ impl Store {
 }
 
 impl Chunk {
-    /// With everything pending done.
+    /// Returns a copy of the state with all pending changes applied.
     fn with_pending(&self) -> Stable {
         let mut all = self.shown().clone();
         if !self.is_shown() {
@@ -334,7 +340,7 @@ impl Chunk {
 }
 
 impl Stable {
-    /// Blocks with data that a volume would see if it had nothing in this layer and those above it.
+    /// Returns the blocks with data that `view` would show if `layer` and all layers above it were empty.
     fn written_below(&self, view: &View, layer: LayerId, index: ChunkIndex) -> BlockSet {
         let seen = |layer| BlockRange::new(0, view.blocks(layer, index)).map_or(BlockSet::EMPTY, BlockSet::of);
         let mut below = self.written;
@@ -351,7 +357,7 @@ impl Stable {
     }
 }
 
-/// All that is to be done about a place.
+/// Returns all merges that `tree` allows in this chunk stack, in order.
 fn merges(tree: &Tree, stable: &Stable, index: ChunkIndex) -> Vec<Merge> {
     let base = (!stable.written.is_empty()).then_some(LayerId(0));
     let above = stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number);

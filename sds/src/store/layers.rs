@@ -1,11 +1,12 @@
-//! What a place, a MiB of a tree of volumes, has in layers above 0. Ordinary chunks have none of this.
+//! The layers above 0 of a chunk stack (one MiB of a volume tree). Chunks of volumes without snapshots have none.
 //!
-//! Layer 0 has a unit of its own, with block b at position b. Each block of another layer has a *spot*: a position in a packed unit,
-//! which holds blocks of many places. So a block that changed after a snapshot takes 4 KiB, and merging layers moves no data.
+//! Layer 0 has its own unit, with block b at position b. Each block of another layer has a *block slot* (`Spot`) in a
+//! packed unit, which holds blocks of many chunk stacks. So a block changed after a snapshot takes 4 KiB, and merging
+//! layers moves no data.
 //!
-//! A layer says of a block: data, zeros, or nothing. Zeros are noted only over data of a lower layer (L10); elsewhere nothing means the
-//! same. A block has its spot from the moment that its write is ordered, as a chunk has its unit, so there is always room for what was
-//! ordered (S4), and replay finds the same spots.
+//! For each block a layer has data, a zero marker, or no entry. Zero markers are kept only over data of a lower layer
+//! (L10); elsewhere no entry reads the same. A block gets its slot when its write is ordered, as a chunk gets its unit.
+//! So an ordered write always has space (S4), and replay finds the same slots.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ use super::{
     record::{Above, UnitId},
 };
 
-/// A position in a packed unit.
+/// A block slot: a 4 KiB position in a packed unit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Spot {
     pub(super) unit: UnitId,
@@ -29,7 +30,7 @@ pub(super) struct Spot {
 }
 
 impl Spot {
-    /// As a set of positions.
+    /// Returns a set that contains only this slot's position.
     pub(super) fn alone(self) -> BlockSet {
         let mut spots = BlockSet::EMPTY;
         spots.insert(self.at.into());
@@ -37,7 +38,7 @@ impl Spot {
     }
 }
 
-/// A block with data.
+/// Maps a block of a layer to its slot and checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Held {
     pub(super) unit: UnitId,
@@ -54,16 +55,16 @@ impl Held {
     }
 }
 
-/// One layer of a place.
+/// One layer of a chunk stack.
 #[derive(Clone, Debug)]
 pub(super) struct Layer {
     pub(super) number: LayerId,
-    /// Zeros that hide data below.
+    /// Zero markers, which hide data of lower layers.
     pub(super) zeroed: BlockSet,
-    /// By rising block.
+    /// The blocks with data, sorted by block index.
     held: Vec<Held>,
-    /// Has the [`filter_bit`] of every block in `held`, and perhaps more. A read passes most layers by this alone, without a cache
-    /// miss for each list. It fits in the struct's padding.
+    /// Has the [`filter_bit`] of every block in `held`, and possibly more. Lets a read skip most layers without a cache
+    /// miss for each list. Fits in the struct's padding.
     filter: u32,
 }
 
@@ -71,12 +72,12 @@ const fn filter_bit(block: u16) -> u32 {
     1 << (block % 32)
 }
 
-/// See the module.
+/// All layers above 0 of one chunk stack.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Layers {
-    /// By rising number.
+    /// Sorted by layer number.
     pub(super) all: Vec<Layer>,
-    /// Blocks whose newest bytes are in the journal and in memory, not at their spot yet.
+    /// Blocks whose newest bytes are in the journal and in memory, but not in their slot yet.
     pub(super) overlay: BTreeMap<Spot, Dirty>,
 }
 
@@ -102,12 +103,12 @@ impl Layer {
         written
     }
 
-    /// Data or zeros, as opposed to nothing.
+    /// Whether this layer has data or a zero marker for the block.
     pub(super) fn says(&self, block: u16) -> bool {
         self.zeroed.contains(block) || self.find(block).is_some()
     }
 
-    /// Returns what the block had.
+    /// Inserts a block mapping and returns the one that it replaces.
     fn put(&mut self, held: Held) -> Option<Held> {
         self.zeroed.remove(held.block.into());
         self.filter |= filter_bit(held.block.into());
@@ -139,7 +140,7 @@ impl Layers {
         &mut self.all[at]
     }
 
-    /// Writes, zeroes and empties blocks, as a durable record says. `placed`: the bytes are at their spots already.
+    /// Writes, zeroes or unmaps blocks according to a record. `placed` means that the data is already in its slots.
     pub(super) fn write(&mut self, above: &Above, placed: bool, record: u64, freed: &mut Vec<Freed>) {
         let mut spots = above.spots.iter();
         for change in &above.runs {
@@ -167,7 +168,8 @@ impl Layers {
         }
     }
 
-    /// One layer takes what another one has and it says nothing about; that one is gone.
+    /// Removes layer `merge.from`. Layer `merge.into`, if any, inherits the blocks below `merge.end` for which it has
+    /// no entry; the other blocks are freed.
     pub(super) fn merge(&mut self, merge: &Merge, freed: &mut Vec<Freed>) {
         let Ok(at) = self.all.binary_search_by_key(&merge.from, |layer| layer.number) else { return };
         let from = self.all.remove(at);
@@ -197,7 +199,7 @@ impl Layers {
         superseded.into_iter().for_each(|held| self.let_go(Some(held), freed));
     }
 
-    /// Layer 0, whose unit becomes a packed one, as a layer to be merged. Its positions without a block are free.
+    /// Inserts layer 0, whose unit becomes a packed unit, into the list so that it can be merged.
     pub(super) fn take_base(&mut self, held: Vec<Held>, overlay: BTreeMap<u16, Dirty>, unit: UnitId) {
         debug_assert!(self.find(LayerId(0)).is_none(), "layer 0 is never in the list for long");
         self.all.insert(0, Layer { held, filter: u32::MAX, ..Layer::new(LayerId(0)) });
@@ -205,7 +207,7 @@ impl Layers {
         self.overlay.extend(overlay.into_iter().map(|(block, dirty)| (spot(block), dirty)));
     }
 
-    /// Forgets zeros that hide nothing and layers that say nothing. `below`: the blocks of layer 0.
+    /// Drops zero markers that hide no data, and empty layers. `below` is the set of written blocks of layer 0.
     pub(super) fn tidy(&mut self, below: &BlockSet) {
         let mut below = *below;
         for layer in &mut self.all {
@@ -215,7 +217,7 @@ impl Layers {
         self.all.retain(|layer| !layer.held.is_empty() || !layer.zeroed.is_empty());
     }
 
-    /// Gives back what lists keep for more, as `Chunk::rest` does.
+    /// Frees the spare capacity of the lists, like `Chunk::rest`.
     pub(super) fn rest(&mut self) {
         if self.overlay.is_empty() {
             self.overlay = BTreeMap::new();
@@ -238,8 +240,8 @@ impl Layers {
         }
     }
 
-    /// The end of a place's row: the number of layers u32; of each its number u32, 32 bytes of zeroed blocks, the number of its
-    /// blocks u32, and of each of those block u8, position u8, unit u32, checksum u32.
+    /// Encodes the end of a chunk row: layer count u32; per layer its number u32, a 32-byte bitmap of zero markers and
+    /// a block count u32; per block its index u8, position u8, unit u32 and checksum u32.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         (self.all.len() as u32).encode(out);
         for layer in &self.all {
@@ -276,7 +278,7 @@ impl Layers {
     }
 }
 
-/// Spots of one unit wait together.
+/// Adds a slot to `freed`. Slots of the same unit share one entry, so that they are quarantined together.
 pub(super) fn free_spot(spot: Spot, freed: &mut Vec<Freed>) {
     let same = freed.iter_mut().rev().find(|freed| freed.unit == spot.unit);
     match same.and_then(|freed| freed.spots.as_mut()) {

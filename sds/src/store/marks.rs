@@ -1,18 +1,20 @@
-//! Watermarks that no write carries, because none comes.
+//! Persists watermarks when no further write arrives to carry them.
 //!
-//! After the last write of a burst its copies learn that it is committed, and no journal record says so. Whoever comes back
-//! with older files is noticed by what others know as committed (S26), so these marks go to `sds_local.db` while the device
-//! rests: rows of groups alone, as a checkpoint writes them, without the blocks that a checkpoint would carry.
+//! Replicas learn that the last write of a burst is committed only after journaling it, so no journal record says so. A
+//! replica that returns with stale files is detected by what the others know to be committed (S26). So these watermarks
+//! are written to `sds_local.db` while the device is idle: only the PG rows, in the format of a checkpoint, and no data
+//! blocks.
 
 use pflex_proto::ids::{PgId, Sequence, VolatilityId};
 
 use super::{DirtyKey, MetaTable, Store, checkpoint::persisted, meta::Batch, pg, pipeline::Event};
 
-/// Rows of one commit: as many as a checkpoint takes at once.
+/// Row limit of one commit; the same as for a checkpoint round.
 const MOST_ROWS: usize = 2048;
 
 impl Store {
-    /// Notes a newer committed watermark. Persisted with the next write or checkpoint, or while the device rests: a hint.
+    /// Records a newer committed watermark. It is a hint, persisted with the next write or checkpoint, or when the
+    /// device is idle.
     pub fn set_watermark(&mut self, pg: PgId, watermark: Sequence, volatility: VolatilityId) {
         if let Some(entry) = self.pgs.get_mut(&pg)
             && watermark > entry.visible.watermark().0
@@ -24,7 +26,7 @@ impl Store {
         }
     }
 
-    /// Nothing is written any more: what is known as committed becomes durable.
+    /// Commits the rows of PGs whose watermark is only in memory. Called when the device is idle.
     pub(super) fn persist_marks(&mut self) {
         if self.marked.is_empty() || self.poison.is_some() {
             return;
@@ -32,7 +34,7 @@ impl Store {
         let mut batch = Batch::default();
         for _ in 0..MOST_ROWS {
             let Some(id) = self.marked.pop_first() else { break };
-            // One that was dropped since has no row.
+            // Do not recreate the row of a PG that was dropped in the meantime.
             if let Some(pg) = self.pgs.get(&id).filter(|pg| !pg.dropping) {
                 batch.rows.push((MetaTable::Pgs, pg::row_key(id), Some(persisted(pg).encode_row(pg.record))));
             }

@@ -1,21 +1,25 @@
 //! The store of one device: superblock, journal ring, data area, and the metadata in `sds_local.db`.
 //!
-//! One owner, one thread, nothing blocks: a change is visible to reads when the call returns and durable when
-//! [`Store::poll_durable`] says so. The owner awaits [`Store::durable`] in its loop; that also drives the background work.
+//! The store has one owner on one thread and never blocks. A change is visible to reads when the call returns, and
+//! durable when [`Store::poll_durable`] reports it. The owner awaits [`Store::durable`] in its loop, which also drives
+//! background work.
 //!
-//! The way of a change: `apply` validates it and shows it to readers -> a lane waits for ring space (S24) -> large data
-//! goes to unreferenced blocks and is synced -> the journal takes everything queued in one durable write (group commit)
-//! -> it is folded into the durable state and reported -> a checkpoint carries it to the data area and `sds_local.db`
-//! and frees its ring space (S13).
+//! Write path: `apply` validates a change and makes it visible -> it waits in a lane (client or replication queue) for
+//! ring space (S24) -> large data is written directly to unreferenced blocks and synced -> all queued records go to the
+//! journal in one durable write (group commit; the write is a *journal group*) -> the change is applied to the durable
+//! state and reported -> a checkpoint writes it to the data area and `sds_local.db` and frees its ring space (S13).
 //!
 //! **Invariant (S13):** bytes that durable metadata references are overwritten only by bytes that the journal holds.
-//! **Invariant (S4):** a change is refused whole before anything changed, or it is made; a chunk's changes become
-//! durable in the order of the calls. Changes of different chunks may become durable in another order.
+//! **Invariant (S4):** a change is either refused without any effect or made in full. A chunk's changes become durable
+//! in call order; changes of different chunks may be reordered.
 //! **Invariant:** a failed write, flush or commit poisons the store; nothing is retried.
 //!
-//! Reading order: `types`, `error`, `superblock`, `ring`, `record`, `chunk`, `pg`, `space`, `meta`, `note`, `config`, `open`,
-//! `recovered`, `apply`, `pipeline`, `checkpoint`, `marks`, `read`, `sort`; of places with layers `layers`, `packed`, `layered`,
-//! `through`, `compact`, `place`, `trees`.
+//! A *unit* is a 1 MiB extent of the data area. A *chunk stack* (`place` in identifiers) is all layers of one MiB of a
+//! volume tree. PG stands for placement group.
+//!
+//! Reading order: `types`, `error`, `superblock`, `ring`, `record`, `chunk`, `pg`, `space`, `meta`, `note`, `config`,
+//! `open`, `recovered`, `apply`, `pipeline`, `checkpoint`, `marks`, `read`, `sort`; then, for snapshot layers,
+//! `layers`, `packed`, `layered`, `through`, `compact`, `place`, `trees`.
 
 mod apply;
 mod blocks;
@@ -81,14 +85,14 @@ pub use self::{
 };
 use crate::device::{Device, Meter};
 
-/// What a checkpoint persists one row for.
+/// Identifies a metadata row that a checkpoint persists.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum DirtyKey {
     Pg(PgId),
     Chunk(ChunkId),
 }
 
-/// What changed since it was persisted, by the oldest journal group that has to be kept for it.
+/// Rows that changed since they were last persisted, ordered by the oldest journal group that each still needs.
 #[derive(Debug, Default)]
 struct DirtyIndex {
     by_position: BTreeSet<(Position, DirtyKey)>,
@@ -122,51 +126,52 @@ impl DirtyIndex {
     }
 }
 
-/// See the module.
+/// The journaled chunk store of one device.
 pub struct Store {
     device: Arc<dyn Device>,
     meter: Arc<Meter>,
     meta: Arc<dyn MetaStore>,
     superblock: Superblock,
-    /// Boxed: nearly half of a map's places are empty.
+    /// Boxed because nearly half of the slots in a B-tree's nodes are empty.
     chunks: BTreeMap<ChunkId, Box<Chunk>>,
     pgs: BTreeMap<PgId, Pg>,
     sorted: SortedPools,
     space: Space,
     packed: packed::Packed,
-    /// Layers above 0, of all places.
+    /// Number of layers above 0, summed over all chunk stacks.
     layers: usize,
-    /// Blocks that are on their way out of units that are being emptied.
+    /// Number of blocks that compaction is reading in order to relocate them.
     moving: usize,
     ring: Ring,
     dirty: DirtyIndex,
-    /// Groups with a watermark that only memory has.
+    /// PGs whose latest watermark is only in memory.
     marked: BTreeSet<PgId>,
     pipeline: Pipeline,
     checkpoint: checkpoint::Checkpoint,
     notes: note::Notes,
     readers: read::Readers,
     events: mpsc::UnboundedReceiver<Event>,
-    /// Handed to completions. Not bounded by itself: there is one event for each operation in flight, and those are.
+    /// Cloned into IO completion callbacks. The channel is unbounded, but each operation in flight sends one event and
+    /// those operations are bounded.
     sender: mpsc::UnboundedSender<Event>,
-    /// Set while someone waits for readers to finish; see `read`.
+    /// Set while the store waits for reads to finish, so that a finishing read sends an event; see `read`.
     awaits_readers: Arc<AtomicBool>,
     poison: Option<Poison>,
     poison_reported: bool,
 }
 
-/// How far [`Store::drop_some`] is.
+/// Progress of [`Store::drop_some`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dropped {
-    /// Some chunks are on their way out, others are left.
+    /// Removal of some chunks was submitted; call again.
     Some,
-    /// The last of it is on its way out.
+    /// Removal of the PG itself was submitted and is not durable yet.
     Last,
-    /// Nothing is left, durably.
+    /// The PG is completely and durably removed.
     All,
 }
 
-/// Opened on one thread, owned by another.
+/// The store is opened on one thread and then moved to another.
 const _: () = {
     const fn is_send<T: Send>() {}
     is_send::<Store>();
@@ -177,25 +182,25 @@ const _: () = {
 pub struct Stats {
     /// 1 MiB units of the data area.
     pub units_total: u32,
-    /// Neither used nor reserved nor in quarantine.
+    /// Units that are not used, reserved or quarantined.
     pub units_available: u32,
-    /// Not in use either, but what holds the device has no space for them.
+    /// Unused units for which the underlying file system has no space.
     pub units_refused: u32,
-    /// Set aside by `reserve`.
+    /// Units reserved by `reserve`.
     pub units_reserved: u32,
-    /// Let go and not free yet.
+    /// Released units that cannot be reused yet.
     pub units_quarantined: u32,
     /// Bytes of the journal ring.
     pub journal_bytes: u64,
-    /// Bytes of it that a crash now would replay.
+    /// Journal bytes that would be replayed after a crash.
     pub journal_used_bytes: u64,
     /// Changes that wait for ring space; the owner stops taking requests while this is not zero.
     pub waiting_changes: u64,
-    /// Changes asked for that are not durable.
+    /// Submitted changes that are not durable yet.
     pub pending_changes: u64,
-    /// Blocks of 4 KiB that are free in units which hold blocks of many places.
+    /// Free 4 KiB slots in packed units, which hold blocks of many chunk stacks.
     pub blocks_packed: u64,
-    /// Layers above 0 of all places.
+    /// Layers above 0, summed over all chunk stacks.
     pub layers: u64,
     /// Chunks known, tombstones included.
     pub chunks: u64,
@@ -205,9 +210,9 @@ pub struct Stats {
     pub checkpoints: u64,
     /// Journal groups written since the open.
     pub groups: u64,
-    /// Changes in them.
+    /// Changes in those journal groups.
     pub grouped_changes: u64,
-    /// Journal groups that are durable, in all lives since the device was empty (S26).
+    /// Durable journal groups, over all incarnations since the device was last empty (S26).
     pub durable_groups: u64,
 }
 

@@ -1,15 +1,17 @@
-//! What a device's journal and `sds_local.db` remember of one another, so that one that is older than the other is noticed:
-//! put back from a snapshot, or short of writes that a disk only said it had.
+//! Rollback detection between a device's journal and `sds_local.db`. Each records the other's progress, which reveals
+//! that one of them was restored from a snapshot or lost writes that its disk had acknowledged.
 //!
-//! Each batch of the device's rows has a note with it: its number, and the newest journal group that was durable by then.
-//! While the journal is written to and nothing else is committed, a note goes by itself about each second. Each journal group
-//! says in its header how many batches were durable when it was written, which costs nothing.
+//! Every metadata batch includes a progress record (`Note`): the batch's number and the newest durable journal group.
+//! While the journal is being written and no other batch is committed, a progress record is committed on its own about
+//! once a second. Every journal group's header records how many batches were durable when it was written, at no extra
+//! cost.
 //!
-//! So at open the journal must reach the group of the note, and no group may know of more batches than the note does. Unnoticed
-//! stays the loss of groups since the last note, which is a second's, and of batches that no group was written after.
+//! So at open the journal must reach the group in the progress record, and no journal header may count more batches
+//! than that record. Two losses go undetected: journal groups since the last progress record (about one second), and
+//! batches after the last journal group.
 //!
-//! Row in `notes`: format u8, generation u64, batches u64, journal group u64. A device of an earlier release has none, and zero
-//! batches in its journal: nothing follows from that.
+//! Row in `notes`: format u8, generation u64, batches u64, journal group u64. A device of an earlier release has no row
+//! and a batch count of zero in its journal, so both checks pass.
 
 use std::sync::{
     Arc,
@@ -26,10 +28,10 @@ use super::{
 
 const ROW_FORMAT: u8 = 1;
 
-/// See the module.
+/// The progress record that is stored with each metadata batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Note {
-    /// The device's, as in its row: another one's says nothing.
+    /// The store's generation, as in the device row. A record of another generation is ignored.
     pub(super) generation: u64,
     /// Batches committed, this one included.
     pub(super) batches: u64,
@@ -55,7 +57,7 @@ impl Note {
         Ok(note)
     }
 
-    /// What is wrong if the journal's last sound group is this one.
+    /// Fails if the journal, whose last valid group is `last`, ends before the recorded group.
     pub(super) fn check_journal(&self, last: u64) -> Result<(), String> {
         if last >= self.group {
             return Ok(());
@@ -67,7 +69,7 @@ impl Note {
         ))
     }
 
-    /// What is wrong if the journal knows of so many batches.
+    /// Fails if the journal's batch count `known` exceeds the recorded one, which means that `sds_local.db` is stale.
     pub(super) fn check_batches(&self, known: u64) -> Result<(), String> {
         if known <= self.batches {
             return Ok(());
@@ -80,7 +82,7 @@ impl Note {
     }
 }
 
-/// What the next note says.
+/// Counters from which the next progress record is built.
 #[derive(Debug)]
 pub(super) struct Notes {
     asked: AtomicU64,
@@ -89,20 +91,21 @@ pub(super) struct Notes {
 }
 
 impl Notes {
-    /// After an open that found this note.
+    /// Continues from the progress record that was found at open.
     pub(super) fn after(note: Note) -> Self {
         let Note { batches, group, .. } = note;
         Self { asked: batches.into(), committed: Arc::new(batches.into()), noted_group: group.into() }
     }
 
-    /// Batches that are durable.
+    /// Returns the number of durable batches.
     pub(super) fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
 }
 
 impl Store {
-    /// The one way of rows to `sds_local.db`: commits them with a note. Batches commit in the order of the calls.
+    /// Commits a batch to `sds_local.db` together with a progress record. All rows of an open store go through here.
+    /// Batches commit in call order.
     pub(super) fn commit(&self, mut batch: Batch, done: Committed) {
         let group = self.durable_group();
         let batches = self.notes.asked.fetch_add(1, Ordering::Relaxed) + 1;
@@ -119,7 +122,7 @@ impl Store {
         self.meta.commit(self.superblock.uuid, batch, Box::new(done));
     }
 
-    /// Notes how far the journal is, if that is news. The owner calls it about each second, as part of [`Self::use_rest`].
+    /// Commits a progress record if the journal has advanced. Runs about once a second, from [`Self::use_rest`].
     pub(super) fn note_journal(&self) {
         if self.poison.is_none() && self.durable_group() > self.notes.noted_group.load(Ordering::Relaxed) {
             let sender = self.sender.clone();
@@ -127,7 +130,7 @@ impl Store {
         }
     }
 
-    /// The newest journal group that is durable; 0: none was ever written.
+    /// Returns the sequence number of the newest durable journal group, or 0 if none was ever written.
     fn durable_group(&self) -> u64 {
         #[cfg(test)]
         if super::tests::is_planted(super::tests::Bug::NoteWhatIsUnderWay) {

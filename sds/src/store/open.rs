@@ -1,11 +1,12 @@
 //! Formatting and opening. Everything is checked before anything is written: a device that is refused is untouched.
 //!
-//! Order at open: superblock -> the life that the MDM knows -> generation of `sds_local.db` -> rows -> journal replay,
-//! which must reach what is noted -> checks -> only then the raised incarnation, synced in both copies (S2), and the store
-//! may be used.
+//! Opening checks, in order: superblock -> the incarnation that the MDM knows -> generation of `sds_local.db` -> rows
+//! -> journal replay, which must reach the recorded progress -> consistency. Only then is the incarnation raised and
+//! synced in both superblock copies (S2), and the store may be used.
 //!
-//! Whatever of that shows that acknowledged writes are missing is [`OpenError::Incomplete`]. Such a device is refused, or
-//! begins anew as an empty one, as the caller says: from here nobody can tell whether it has the last copy of something.
+//! A check that shows acknowledged writes to be missing yields [`OpenError::Incomplete`]. The caller decides whether
+//! such a device is refused or reinitialised, because the store cannot know whether it holds the last replica of any
+//! data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,77 +41,79 @@ use super::{
 };
 use crate::device::{Device, FileConfig, FileDevice, Label, Meter, TimedDevice};
 
-/// What a new device is.
+/// Parameters for formatting a device.
 #[derive(Clone, Copy, Debug)]
 pub struct FormatConfig {
     /// The cluster it will belong to.
     pub cluster: ClusterId,
     /// The server it is for.
     pub sds: SdsId,
-    /// Random.
+    /// The device's uuid, chosen at random.
     pub uuid: DeviceUuid,
-    /// Bytes of the journal, rounded up to what is possible; none is what suits the device's size.
+    /// Journal size in bytes, rounded up to a valid size. `None` derives it from the device's size.
     pub journal_bytes: Option<u64>,
 }
 
-/// How a device file is opened.
+/// Parameters for opening a device.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreConfig {
     /// The cluster of this process.
     pub cluster: ClusterId,
-    /// Its server.
+    /// The id of this server.
     pub sds: SdsId,
-    /// The newest life of the device that has registered: files of an older one lack what came since. 0: not known.
+    /// The device's newest incarnation registered with the MDM, or 0 if unknown. Files of an older incarnation are
+    /// stale.
     pub registered: Incarnation,
-    /// Journal groups that the device has had, as the MDM was told: files with fewer lack what came since (S26). 0: not known.
+    /// The device's journal group count as last reported to the MDM, or 0 if unknown. Files with fewer groups are stale
+    /// (S26).
     pub journal_groups: u64,
-    /// What becomes of a device that is incomplete.
+    /// What to do if the device is incomplete.
     pub if_incomplete: IfIncomplete,
 }
 
 impl StoreConfig {
-    /// For a device of which the MDM has said nothing: it is refused if it is incomplete.
+    /// Returns the parameters for a device about which the MDM has reported nothing. An incomplete device is refused.
     pub const fn new(cluster: ClusterId, sds: SdsId) -> Self {
         Self { cluster, sds, registered: Incarnation(0), journal_groups: 0, if_incomplete: IfIncomplete::Refuse }
     }
 }
 
-/// See [`OpenError::Incomplete`].
+/// What to do with a device that lacks acknowledged writes ([`OpenError::Incomplete`]).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IfIncomplete {
-    /// It is refused and untouched.
+    /// Refuse the device and leave it untouched.
     Refuse,
-    /// Everything on it is forgotten. Only for who knows that nothing there is needed (S13).
+    /// Reinitialise the device, discarding its data. The caller must know that none of it is needed (S13).
     Empty,
-    /// If it is only older than it was, it goes on as it is: an operator gives up what came after (S26).
+    /// Use the device as it is if it is consistent but stale. An operator has accepted the loss of later writes (S26).
     GoOn,
 }
 
-/// What was found.
+/// The state that was recovered when a device was opened.
 #[derive(Clone, PartialEq, Debug)]
 pub struct OpenReport {
-    /// The superblock as it is now: the incarnation is this life's (S2).
+    /// The current superblock, with the new incarnation (S2).
     pub superblock: Superblock,
-    /// It was incomplete and everything was forgotten: it joins empty (S13).
+    /// The device was incomplete and has been reinitialised, so it joins empty (S13).
     pub emptied: bool,
     /// Journal groups replayed.
     pub replayed_groups: u64,
     /// Every placement group known.
     pub pgs: Vec<PgReport>,
-    /// The newest configuration of each group that this device acted in (S19).
+    /// The newest configuration of each PG that this device acted in (S19).
     pub configs: Vec<(PgId, RememberedConfig)>,
     /// The newest record of each tree with layers (L13).
     pub trees: Vec<KnownTree>,
-    /// Into how many groups the chunks are sorted; none: not known.
+    /// The PG count by which chunks are assigned to PGs, or `None` if not recorded yet.
     pub sorting: Option<Sorting>,
 }
 
 impl Store {
-    /// Makes the files of a device (see [`FileConfig::beside`]) and formats them. `size` counts everything; a block
-    /// device's own size counts there. On failure what was made is removed.
+    /// Creates a device's files (see [`FileConfig::beside`]) and formats them. `size` is the total size; a block device
+    /// uses its own size instead. On failure the created files are removed.
     ///
     /// # Errors
-    /// If there is something already, or it cannot be made. An existing device is untouched.
+    /// If the device is already formatted or cannot be created. An existing device is untouched.
     pub fn format_files(
         files: &FileConfig,
         size: u64,
@@ -120,7 +123,7 @@ impl Store {
     ) -> Result<Superblock, OpenError> {
         let mut size = size;
         if files.path.exists() {
-            // A raw block device, or a mistake: look before anything is written.
+            // The path is a raw block device, or a mistake: check for a superblock before writing.
             let present = open_device(files)?;
             match Superblock::read(&present) {
                 Ok(superblock) => return Err(OpenError::AlreadyFormatted { cluster: superblock.cluster }),
@@ -133,7 +136,7 @@ impl Store {
             .map_err(|source| OpenError::File { action: "create", path: files.path.clone(), source })?;
         let formatted = Self::format(&device, geometry, meta, config);
         if formatted.is_err() {
-            // Nothing half-made stays behind; a block device was blank before and has no superblock now.
+            // Leave no partial files. A block device was blank before and still has no superblock.
             device.remove_files(files);
         }
         formatted
@@ -142,7 +145,7 @@ impl Store {
     /// Formats a device whose front part is zeros.
     ///
     /// # Errors
-    /// If it is a device already, or writing fails.
+    /// If the device is already formatted or too small, or a write fails.
     pub fn format(
         device: &dyn Device,
         geometry: Geometry,
@@ -169,16 +172,16 @@ impl Store {
             emptied: false,
             layered: false,
         };
-        // The row first: a superblock without one would come up as emptied.
+        // Write the device row first: a superblock without one would be opened as a reinitialised device.
         clear_rows(meta, &superblock)?;
         superblock.write(device)?;
         Ok(superblock)
     }
 
-    /// Opens a device in files.
+    /// Opens a device by its file paths.
     ///
     /// # Errors
-    /// [`OpenError::Busy`] if another process has it; else as [`Self::open`].
+    /// [`OpenError::Busy`] if another process is using the device; otherwise as [`Self::open`].
     pub fn open_files(
         files: &FileConfig,
         meta: Arc<dyn MetaStore>,
@@ -207,14 +210,14 @@ impl Store {
         let configs = known_configs(meta.as_ref(), superblock.uuid)?;
         let trees = super::trees::load(meta.as_ref(), superblock.uuid)?;
         superblock.sequence += 1;
-        // Above every life that has registered, also where files of an earlier one go on.
+        // Exceed every registered incarnation, even when continuing with the files of an earlier one.
         superblock.incarnation = superblock.incarnation.max(config.registered).next();
         superblock.write(device.as_ref())?;
         superblock.complete_label(device.as_ref())?;
         Self::assemble(device, meta, superblock, recovered, configs, trees)
     }
 
-    /// What a device has. Nothing is written.
+    /// Checks the device and recovers its state, without writing.
     fn recover(
         device: &dyn Device,
         meta: &dyn MetaStore,
@@ -225,7 +228,7 @@ impl Store {
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(superblock), what };
         let row = device_row_of(meta, &superblock)?;
         if row.is_none() && superblock.sds != config.sds {
-            // Unknown here, and made for another server.
+            // The device has no row in this server's database and was formatted for another server.
             return Err(OpenError::OtherServer { found: superblock.sds, expected: config.sds });
         }
         let id = superblock.device;
@@ -261,8 +264,8 @@ impl Store {
         Ok((superblock, recovered))
     }
 
-    /// Forgets all that a device has, under a new generation that makes the old journal unreadable. The row comes first: after
-    /// a crash in between the device is incomplete again.
+    /// Reinitialises a device under a new generation, which invalidates the old journal. The device row is written
+    /// before the superblock, so a crash in between leaves the device incomplete again.
     fn empty(
         device: &dyn Device,
         meta: &dyn MetaStore,
@@ -333,32 +336,32 @@ impl Store {
         Ok((store, OpenReport { superblock, emptied, replayed_groups: groups, pgs, configs, trees, sorting }))
     }
 
-    /// What is known of a placement group; none: nothing.
+    /// Returns the stored state of a PG, or `None` if the store does not have the PG.
     pub fn report(&self, pg: PgId) -> Option<PgReport> {
         self.pgs.get(&pg).map(|entry| pg_report(pg, entry))
     }
 
-    /// Uses `io_uring` from now on; see [`Device::with_uring`]. The store must stay on this thread.
+    /// Switches the device to `io_uring`; see [`Device::with_uring`]. The store must stay on this thread.
     ///
     /// # Errors
-    /// When the kernel refuses. The store goes on with the device's threads.
+    /// When the kernel refuses `io_uring`. The store keeps using the device's IO threads.
     pub fn use_uring(&mut self) -> io::Result<()> {
         self.device = Arc::clone(&self.device).with_uring()?;
         Ok(())
     }
 
-    /// How fast its device is.
+    /// Returns the device's latency meter.
     pub fn meter(&self) -> Arc<Meter> {
         Arc::clone(&self.meter)
     }
 
-    /// Who this is.
+    /// Returns the current superblock.
     pub const fn superblock(&self) -> &Superblock {
         &self.superblock
     }
 
-    /// The MDM knows this life of the device, and what it lost: notes the id that it assigned. Blocks for two small
-    /// durable writes if there is news; once or twice in a device's life.
+    /// Records that the MDM has registered this incarnation and knows of any reinitialisation: stores the assigned id
+    /// and clears `emptied`. Blocks for two small durable writes if the superblock changes, which is rare.
     ///
     /// # Errors
     /// When writing fails; the store is out of service then.
@@ -369,9 +372,9 @@ impl Store {
         self.change_superblock(Superblock { device, emptied: false, ..self.superblock })
     }
 
-    /// The device has layers above 0 from now on: earlier builds, which would read half of it, refuse it. Blocks like
-    /// [`Self::registered`], once in a device's life. The first change of such a layer does it, because a joiner gets writes before
-    /// it has heard of any snapshot.
+    /// Upgrades the superblock to the layered format, so that earlier builds refuse the device instead of reading only
+    /// layer 0. Blocks like [`Self::registered`], once per device. The first change above layer 0 triggers it, because
+    /// a joining replica can receive such writes before it learns of any snapshot.
     pub(super) fn allow_layers(&mut self) -> Result<(), OpenError> {
         if self.superblock.layered {
             return Ok(());
@@ -390,7 +393,7 @@ impl Store {
     }
 }
 
-/// Reads who a device is without opening it for use.
+/// Reads a device's superblock without opening the store.
 ///
 /// # Errors
 /// As [`Store::open`] for superblocks.
@@ -400,7 +403,7 @@ pub fn inspect(files: &FileConfig) -> Result<Superblock, OpenError> {
 
 fn open_device(files: &FileConfig) -> Result<FileDevice, OpenError> {
     FileDevice::open(files).map_err(|source| {
-        // Which of the two it was: a device without its journal file is the likelier accident.
+        // Name the file that is missing. A device without its journal file is the likelier accident.
         let missing = files.journal_path.as_ref().filter(|path| files.path.exists() && !path.exists());
         let path = missing.unwrap_or(&files.path).clone();
         match source.kind() {
@@ -410,7 +413,7 @@ fn open_device(files: &FileConfig) -> Result<FileDevice, OpenError> {
     })
 }
 
-/// Whether the device is of this cluster, and whole.
+/// Checks that the device belongs to this cluster and is as large as its superblock says.
 fn belongs_here(device: &dyn Device, superblock: &Superblock, config: &StoreConfig) -> Result<(), OpenError> {
     if superblock.cluster != config.cluster {
         return Err(OpenError::OtherCluster { found: superblock.cluster, expected: config.cluster });
@@ -422,7 +425,7 @@ fn belongs_here(device: &dyn Device, superblock: &Superblock, config: &StoreConf
     Ok(())
 }
 
-/// Whether a device may have something that was acknowledged: it has registered, and was not emptied since.
+/// Whether a device may hold acknowledged writes: it has registered, and was not reinitialised since.
 fn may_have_data(superblock: &Superblock, config: &StoreConfig) -> bool {
     (superblock.device != DeviceId(0) || config.registered != Incarnation(0)) && !superblock.emptied
 }

@@ -1,6 +1,7 @@
-//! Packed units, which hold blocks of many places (see `layers`): which of their positions are free, and how many are promised.
+//! Slot allocator for packed units, which hold blocks of many chunk stacks (see `layers`).
 //!
-//! Units that are mostly free can be emptied: nothing more is put into them, and `compact` moves what they still hold.
+//! Mostly free units can be chosen for compaction: their slots are not allocated any more, and `compact` relocates
+//! their remaining blocks.
 
 use std::collections::BTreeMap;
 
@@ -10,24 +11,26 @@ use super::{blocks::BlockSet, layers::Spot, record::UnitId};
 
 pub(super) const UNIT_BLOCKS: usize = BLOCKS_PER_CHUNK as usize;
 
-/// Units in which a stretch is looked for: the newest ones, which are the emptiest as a rule.
+/// Number of units searched for contiguous slots. The search covers the highest-numbered units, which are usually the
+/// newest and emptiest.
 const LOOKED_AT: usize = 8;
 
-/// See the module. Units that are full are not in it.
+/// The free and reserved slots of packed units. Full units are not tracked.
 #[derive(Debug, Default)]
 pub(super) struct Packed {
     free: BTreeMap<UnitId, BlockSet>,
-    /// Free positions of units that are being emptied: they are not used again.
+    /// Free slots of units that are being compacted. They are not allocated.
     emptying: BTreeMap<UnitId, BlockSet>,
-    /// Of `free`.
+    /// Number of slots in `free`.
     count: usize,
-    /// Blocks for which writes asked that are not ordered yet (S4).
+    /// Slots reserved for writes that are not ordered yet, per PG (S4).
     promised: BTreeMap<PgId, usize>,
     all_promised: usize,
 }
 
 impl Packed {
-    /// With these spots in use, and all packed units; or a spot that is used twice.
+    /// Builds the allocator from the slots in use and returns it with all packed units. The error is a slot that is
+    /// used twice.
     pub(super) fn new(used: impl Iterator<Item = Spot>) -> Result<(Self, Vec<UnitId>), Spot> {
         let mut units: BTreeMap<UnitId, BlockSet> = BTreeMap::new();
         for spot in used {
@@ -44,22 +47,22 @@ impl Packed {
         Ok((packed, all))
     }
 
-    /// Positions that are free, those that are promised and those of units that are being emptied included.
+    /// Returns the number of free slots, including reserved ones and those of units being compacted.
     pub(super) fn free(&self) -> usize {
         self.count + self.emptying.values().map(BlockSet::len).sum::<usize>()
     }
 
-    /// Positions that can be taken.
+    /// Returns the number of allocatable slots, including reserved ones.
     pub(super) const fn count(&self) -> usize {
         self.count
     }
 
-    /// More than are promised.
+    /// Returns the number of allocatable slots that are not reserved.
     const fn unpromised(&self) -> usize {
         self.count.saturating_sub(self.all_promised)
     }
 
-    /// Free units that are needed to keep all promises, with so many blocks more.
+    /// Returns how many free units are needed to honour all reservations plus `more` slots.
     pub(super) const fn units_owed(&self, more: usize) -> usize {
         (self.all_promised + more).saturating_sub(self.count).div_ceil(UNIT_BLOCKS)
     }
@@ -69,7 +72,7 @@ impl Packed {
         self.all_promised += blocks;
     }
 
-    /// Takes back a promise of so many blocks, or all of a group.
+    /// Releases `blocks` reserved slots of a PG, or all of them if `None`.
     pub(super) fn release(&mut self, pg: PgId, blocks: Option<usize>) {
         let Some(promised) = self.promised.get_mut(&pg) else { return };
         let blocks = blocks.unwrap_or(*promised).min(*promised);
@@ -80,13 +83,13 @@ impl Packed {
         }
     }
 
-    /// A unit that nobody uses becomes a packed one. Something is taken from it at once.
+    /// Turns a free unit into a packed unit. The caller must allocate from it at once.
     pub(super) fn add(&mut self, unit: UnitId) {
         self.count += UNIT_BLOCKS;
         self.free.insert(unit, BlockSet::EMPTY.others());
     }
 
-    /// The first free position. Those that are taken together are neighbours where that is possible.
+    /// Allocates the lowest free slot, so that consecutive calls return adjacent slots where possible.
     pub(super) fn take(&mut self) -> Option<Spot> {
         let mut unit = self.free.first_entry()?;
         let at = unit.get().iter().next()?;
@@ -99,7 +102,7 @@ impl Packed {
         Some(spot)
     }
 
-    /// So many free positions that follow each other, if one of the last units has them.
+    /// Allocates `count` contiguous slots in one of the last `LOOKED_AT` units. Returns an empty list if none has them.
     pub(super) fn take_stretch(&mut self, count: usize) -> Vec<Spot> {
         let found = self.free.iter_mut().rev().take(LOOKED_AT).find_map(|(unit, free)| {
             let mut length = 0;
@@ -119,12 +122,12 @@ impl Packed {
         positions.map(|at| Spot { unit, at: at as u8 }).collect()
     }
 
-    /// The same unless it is promised.
+    /// Like `take`, but returns `None` if all free slots are reserved.
     pub(super) fn take_unpromised(&mut self) -> Option<Spot> {
         if self.unpromised() > 0 { self.take() } else { None }
     }
 
-    /// Positions are free. Returns whether the whole unit is, which is not a packed one then.
+    /// Frees slots. Returns `true` if the whole unit is then free, in which case it stops being a packed unit.
     pub(super) fn give_back(&mut self, unit: UnitId, spots: &BlockSet) -> bool {
         if spots.is_empty() {
             return false;
@@ -160,7 +163,8 @@ impl Packed {
         units.sort_unstable_by(|a, b| b.cmp(a));
         let mut room = self.unpromised();
         for (free, unit) in units.into_iter().take(most) {
-            // What is free in it is lost as room, and what is used needs some.
+            // Each unit costs a whole unit of slots: its free slots become unusable, and its blocks need slots
+            // elsewhere.
             if room < UNIT_BLOCKS {
                 break;
             }
@@ -171,7 +175,7 @@ impl Packed {
         self.emptying.len()
     }
 
-    /// Whether a unit is being emptied.
+    /// Whether a unit is being emptied by compaction.
     pub(super) fn is_leaving(&self, unit: UnitId) -> bool {
         self.emptying.contains_key(&unit)
     }

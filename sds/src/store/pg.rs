@@ -1,7 +1,7 @@
 //! A placement group's operation ids, watermark and version index (S1, S7, S25).
 //!
-//! Operation ids are kept twice: as visible (every change asked for) and as durable (every change folded). Only the
-//! durable ones are persisted: an id whose write was lost must not be found after a restart.
+//! Operation ids are kept in two tables: visible (all submitted changes) and durable (journaled changes). Only the
+//! durable table is persisted, because the id of a lost write must not be found after a restart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,7 +15,7 @@ use super::{
     types::{ChunkState, Client, Lane, Operation, OperationSnapshot, Ticket},
 };
 
-/// The table itself.
+/// A PG's executed operation ids, client low-water marks, watermark and highest version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Operations {
     entries: BTreeMap<(Client, OperationId), (Version, ChunkId)>,
@@ -26,7 +26,7 @@ pub(super) struct Operations {
 }
 
 impl Operations {
-    /// What a record does to the table, visible and durable alike.
+    /// Applies a record. Used for both the visible and the durable table.
     pub(super) fn apply(&mut self, record: &Record) {
         match record.kind {
             Kind::Fix | Kind::Remove => self.entries.retain(|_, (_, chunk)| *chunk != record.chunk),
@@ -53,7 +53,7 @@ impl Operations {
         }
     }
 
-    /// The client will never resend anything below.
+    /// Raises a client's low-water mark and drops its operations below the mark, which it will never resend.
     fn trim(&mut self, client: Client, low_water: OperationId) {
         let mark = self.low_waters.entry(client).or_default();
         *mark = low_water.max(*mark);
@@ -64,7 +64,7 @@ impl Operations {
         }
     }
 
-    /// Forgets clients; whether there were any.
+    /// Drops the entries of clients for which `gone` is true. Returns whether there were any.
     pub(super) fn forget(&mut self, gone: &impl Fn(Client) -> bool) -> bool {
         let before = self.entries.len() + self.low_waters.len();
         self.entries.retain(|(client, _), _| !gone(*client));
@@ -72,12 +72,12 @@ impl Operations {
         self.entries.len() + self.low_waters.len() < before
     }
 
-    /// Forgets the operations on other chunks.
+    /// Keeps only the operations on chunks for which `here` is true.
     pub(super) fn retain_chunks(&mut self, here: impl Fn(ChunkId) -> bool) {
         self.entries.retain(|_, (_, chunk)| here(*chunk));
     }
 
-    /// A watermark only grows, but for [`Kind::ReplaceOperations`].
+    /// Raises the watermark. Only [`Kind::ReplaceOperations`] can lower it.
     pub(super) fn note(&mut self, watermark: Sequence, volatility: VolatilityId) {
         if watermark >= self.watermark {
             self.watermark = watermark;
@@ -110,8 +110,8 @@ impl Operations {
         }
     }
 
-    /// The row of `sds_local.db`: format u8, last record u64, watermark u64, volatility u64, highest version 16, then the
-    /// operations and the low-water marks, each after a u32 count.
+    /// Encodes the PG's row in `sds_local.db`: format u8, last record u64, watermark u64, volatility u64, highest
+    /// version 16, then the operations and the low-water marks, each after a u32 count.
     pub(super) fn encode_row(&self, record: u64) -> Vec<u8> {
         let mut out = vec![ROW_FORMAT];
         record.encode(&mut out);
@@ -151,7 +151,8 @@ impl Operations {
 
 const ROW_FORMAT: u8 = 1;
 
-/// Sequences go on across epochs, so the sequence decides and the epoch only breaks ties.
+/// Returns the higher version. Sequences continue across epochs, so the sequence decides and the epoch only breaks
+/// ties.
 fn highest(a: Version, b: Version) -> Version {
     if (b.sequence, b.epoch) > (a.sequence, a.epoch) { b } else { a }
 }
@@ -161,17 +162,17 @@ fn highest(a: Version, b: Version) -> Version {
 pub(super) struct Pg {
     pub(super) visible: Operations,
     pub(super) durable: Operations,
-    /// The last record folded into `durable`.
+    /// Number of the last record applied to `durable`.
     pub(super) record: u64,
     /// Synced chunks by (sequence, epoch), for lists above a watermark.
     by_version: BTreeSet<(Sequence, Epoch, ChunkId)>,
     unsynced: BTreeSet<ChunkId>,
-    /// Changes not reported durable yet, in order, each with whether it is.
+    /// Changes not yet reported as durable, in order. The flag is true for those that already are durable.
     outstanding: VecDeque<(Ticket, bool)>,
-    /// Where the changes before the ring are; later ones go the same way so that order holds.
+    /// Number of changes that wait for ring space in `lane`. Later changes use the same lane to preserve order.
     pub(super) queued: usize,
     pub(super) lane: Option<Lane>,
-    /// Being dropped: takes no more changes.
+    /// The PG is being dropped and refuses changes.
     pub(super) dropping: bool,
 }
 
@@ -194,7 +195,7 @@ impl Pg {
         }
     }
 
-    /// Synced chunks above a sequence, or all.
+    /// Iterates over the synced chunks with a sequence greater than `above`, or over all if `None`.
     pub(super) fn above(&self, above: Option<Sequence>) -> impl Iterator<Item = (ChunkId, Version)> {
         let from = above.map_or(Sequence(0), |above| Sequence(above.0.saturating_add(1)));
         self.by_version
@@ -219,7 +220,7 @@ impl Pg {
         self.outstanding.front().map(|(ticket, _)| *ticket)
     }
 
-    /// Notes that a change is durable; the end of the durable prefix if that moved.
+    /// Marks a change as durable. Returns the last ticket of the durable prefix if the prefix grew.
     pub(super) fn finish(&mut self, ticket: Ticket) -> Option<Ticket> {
         if let Ok(index) = self.outstanding.binary_search_by_key(&ticket, |(other, _)| *other) {
             self.outstanding[index].1 = true;
@@ -233,7 +234,7 @@ impl Pg {
     }
 }
 
-/// A placement group's key in rows.
+/// Encodes a PG's row key.
 pub(super) fn row_key(pg: PgId) -> Vec<u8> {
     [pg.pool.0.to_be_bytes(), pg.index.0.to_be_bytes()].concat()
 }

@@ -1,9 +1,9 @@
-//! From visible to durable: lanes, placement of large data, group commit, folding.
+//! The write pipeline that makes visible changes durable: lanes, direct writes of large data, and group commit.
 //!
-//! One journal write is in flight at most; what is queued meanwhile goes into the next one, so the running write is the
-//! batching window and no timer is needed. It starts when the owner looks for what became durable, that is, with
-//! everything that the owner had to ask for before it would wait. Ring space is promised when a change leaves its lane: from there on nothing
-//! it waits for depends on other changes, so a full ring always drains by the checkpoint alone (S24).
+//! At most one journal write is in flight. Changes queued meanwhile go into the next one, so the write in flight is the
+//! batching window and no timer is needed. A write starts when the owner polls for durability, so it includes
+//! everything that the owner submitted before waiting. Ring space is reserved when a change leaves its lane. From then
+//! on the change needs nothing from changes that still wait, so checkpoints alone always drain a full ring (S24).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -29,10 +29,11 @@ use super::{
 };
 use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
 
-/// Large writes on their way to the data area: bounds promised ring space (1 MiB each until placed) and memory.
+/// Limit on direct writes to the data area in flight. Bounds memory and reserved ring space (up to 1 MiB each until
+/// synced).
 const MAX_PLACING: usize = 16;
 
-/// Something a completion reports. They carry no decision.
+/// The completion of an asynchronous operation. Callbacks only report; the owner's thread makes all decisions.
 #[derive(Debug)]
 pub(super) enum Event {
     GroupWritten(Result<(), DeviceError>),
@@ -48,12 +49,12 @@ pub(super) enum Event {
     ReaderGone,
 }
 
-/// A change on its way.
+/// A change that is passing through the pipeline.
 #[derive(Clone, Debug)]
 pub(super) struct Work {
     pub(super) ticket: Ticket,
     pub(super) record: Arc<Record>,
-    /// Ring bytes it needs, promised once it left its lane.
+    /// Ring bytes that the change needs; reserved when it leaves its lane.
     pub(super) promised: u64,
     pub(super) lane: Lane,
 }
@@ -64,25 +65,25 @@ struct InFlight {
     works: Vec<(Work, Option<UnitId>)>,
 }
 
-/// A large write on its way to the data area.
+/// A large write that goes directly to the data area and is not synced yet.
 struct Placing {
     work: Work,
     unit: UnitId,
-    /// Its offset and length on the device, if it need not stay in the page cache.
+    /// Device offset and length to evict from the page cache after the sync, if any.
     unwanted: Option<(u64, u64)>,
 }
 
-/// A data sync that runs, and what it makes durable.
+/// A data sync in flight, and the writes that it makes durable.
 struct DataSync {
     placed: Vec<Ticket>,
     checkpoint: bool,
 }
 
-/// See the module.
+/// The queues and in-flight IO of changes that are not durable yet.
 pub(super) struct Pipeline {
     last_ticket: Ticket,
     next_record: u64,
-    /// Client, then replication.
+    /// Changes that wait for ring space: the client lane, then the replication lane.
     lanes: [VecDeque<Work>; 2],
     journal: VecDeque<(Work, Option<UnitId>)>,
     in_flight: Option<InFlight>,
@@ -90,13 +91,13 @@ pub(super) struct Pipeline {
     /// Written to the data area, waiting for the next sync.
     placed: Vec<Ticket>,
     sync: Option<DataSync>,
-    /// Behind the last folded group: nothing before it is needed for what is not dirty.
+    /// The position after the last durable journal group. Only dirty rows need the journal before it.
     pub(super) folded: Position,
     completed: BTreeMap<PgId, Ticket>,
     pending: u64,
     groups: u64,
     grouped: u64,
-    /// Changes in the last group.
+    /// Number of changes in the last journal group.
     last_group: usize,
 }
 
@@ -141,7 +142,7 @@ impl Pipeline {
         }
     }
 
-    /// Records written to the journal so far, in all lives.
+    /// Returns the next record number, which counts journal records across incarnations.
     pub(super) const fn records(&self) -> u64 {
         self.next_record
     }
@@ -150,26 +151,27 @@ impl Pipeline {
         self.pending == 0
     }
 
-    /// Whether a change has not left its lane.
+    /// Whether any change is still waiting in a lane.
     pub(super) fn has_waiting(&self) -> bool {
         self.lanes.iter().any(|lane| !lane.is_empty())
     }
 }
 
 impl Store {
-    /// What became durable since the last call, and all background progress. Ready with an error once the device is out
-    /// of service; after that error was returned once it stays pending, so a loop does not spin.
+    /// Drives background work and returns what became durable since the last call. Returns an error once when the
+    /// device goes out of service, and stays pending afterwards so that the owner's loop does not spin.
     pub fn poll_durable(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
         self.poll_progress(context, false)
     }
 
-    /// [`Self::poll_durable`] for an owner that may have more changes at hand: where [`Self::may_gather`] holds, the group waits for
-    /// [`Self::end_gathering`]. So that the owner never sleeps over such a group, this is ready, perhaps empty, when one comes about.
+    /// Like [`Self::poll_durable`], for an owner that may have more changes to submit. While [`Self::may_gather`] is
+    /// true, the journal write is deferred until [`Self::end_gathering`]. Returns ready, possibly with an empty list,
+    /// when a deferral begins, so that the owner never sleeps on a deferred write.
     pub fn poll_gathering(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
         self.poll_progress(context, true)
     }
 
-    /// Starts the journal group that waits, if there is one.
+    /// Starts the deferred journal write, if there is one.
     pub fn end_gathering(&mut self) {
         if self.may_gather() {
             self.write_group();
@@ -203,7 +205,8 @@ impl Store {
         }
     }
 
-    /// Whether a journal group could start now, and more changes are likely on their way: the last group had several.
+    /// Whether a journal write could start but is worth deferring: the last group had several changes, so more are
+    /// likely to arrive.
     pub fn may_gather(&self) -> bool {
         let Pipeline { in_flight, journal, last_group, .. } = &self.pipeline;
         self.poison.is_none() && in_flight.is_none() && !journal.is_empty() && *last_group > 1
@@ -217,8 +220,8 @@ impl Store {
         std::future::poll_fn(|context| self.poll_durable(context)).await
     }
 
-    /// Waits until everything is durable and carried to the data area and `sds_local.db`, so that the next open has
-    /// nothing to replay. What became durable meanwhile is not reported any more.
+    /// Waits until all changes are durable and checkpointed, so that the next open has nothing to replay. Changes that
+    /// become durable meanwhile are not reported.
     ///
     /// # Errors
     /// When the device went out of service.
@@ -282,12 +285,12 @@ impl Store {
         self.settle();
     }
 
-    /// Takes the device out of service. What is in flight is forgotten: whether it is durable only the next open knows.
+    /// Poisons the store. IO in flight is abandoned; only the next open can tell whether it became durable.
     pub(super) fn fail(&mut self, during: &'static str, cause: impl std::error::Error + Send + Sync + 'static) {
         self.poison.get_or_insert(Poison { during, cause: Arc::new(cause) });
     }
 
-    /// Starts whatever can start. Idempotent and cheap; runs after each change and each event.
+    /// Starts all background work that can proceed. Idempotent and cheap; runs after each change and each event.
     pub(super) fn settle(&mut self) {
         if self.poison.is_some() {
             return;
@@ -301,11 +304,12 @@ impl Store {
         self.sync_data();
     }
 
-    /// Ring bytes that a change must leave free for those that matter more (S24).
+    /// Returns the ring bytes that a change must leave free for changes of higher priority (S24).
     fn keep_bytes(&self, work: &Work) -> u64 {
         let share = self.ring.bytes() / 16;
         match work.lane {
-            // Marks, removals, TRIM and table replacements may use the last share: they free space.
+            // Changes without data (marks, removals, TRIM, table replacements) may use the last share, because they can
+            // free space.
             _ if work.record.data().next().is_none() => 0,
             Lane::Replication => share,
             Lane::Client => 3 * share,
@@ -314,7 +318,8 @@ impl Store {
 
     fn admit(&mut self, lane: Lane) {
         while let Some(work) = self.pipeline.lanes[lane as usize].front() {
-            // A change of a whole group's table stands in the journal exactly where it stands in the group's order.
+            // A PG-wide change waits until all earlier changes of the PG are durable, so that it keeps its order in the
+            // journal.
             let must_be_alone = !work.record.kind.is_of_chunk();
             let is_next = || self.pgs.get(&work.record.pg).and_then(|pg| pg.oldest()) == Some(work.ticket);
             if (must_be_alone && !is_next())
@@ -354,31 +359,32 @@ impl Store {
         if let Some(chunk) = self.chunks.get_mut(&work.record.chunk) {
             chunk.placing = true;
         }
-        // Only primaries serve reads, so a backup's bytes would just push theirs out of the cache.
+        // Only primaries serve reads, so a secondary's data would just push useful pages out of the cache.
         let unwanted = (work.lane == Lane::Replication).then(|| (offset, run.blocks.bytes() as u64));
         self.pipeline.placing.insert(ticket, Placing { work, unit, unwanted });
         let done = move |outcome: Outcome| drop(sender.send(Event::Placed(ticket, outcome.map(drop))));
         self.device.submit(Op::Write { offset, data }, Box::new(done));
     }
 
-    /// The unit and the position that a large run's bytes may go to directly: nothing durable references that place (S13).
+    /// Returns the unit and position to which a large run can be written directly, because no durable metadata
+    /// references them (S13). `None` means that the data goes through the journal.
     fn placement(&mut self, work: &Work) -> Option<(UnitId, u16)> {
         let record = &work.record;
         let run = record.large_run()?;
         if let Some(above) = &record.above {
-            // Free until now, so no reader and no checkpoint is there either.
+            // These slots were free until this change, so no read or checkpoint uses them either.
             return above.spots.first().map(|spot| (spot.unit, spot.at.into()));
         }
         self.home(work, run).map(|unit| (unit, run.blocks.first()))
     }
 
-    /// The same for layer 0.
+    /// Returns the unit for a direct write to layer 0, if there is a safe one.
     fn home(&mut self, work: &Work, run: &Run) -> Option<UnitId> {
         let record = &work.record;
         let chunk = self.chunks.get(&record.chunk)?;
         let earlier = || chunk.pending.iter().take_while(|pending| pending.ticket < work.ticket);
         if run.blocks.is_whole() {
-            // One that it got with this change is nobody else's, whatever the earlier ones do.
+            // A unit allocated for this change is unreferenced, whatever earlier pending changes do.
             return record.unit.or_else(|| self.space.take_spare());
         }
         let blocks = BlockSet::of(run.blocks);
@@ -390,13 +396,14 @@ impl Store {
             return None;
         }
         let unit = chunk.stable.unit.or(record.unit)?;
-        // Zeroed blocks are unreferenced, yet an old reader or a running checkpoint may still be at them.
+        // Zeroed blocks are unreferenced, but an earlier read or the current checkpoint may still access them.
         let busy = self.checkpoint.is_writing(unit, &blocks)
             || self.readers.are_reading(unit, Some(&blocks), &self.awaits_readers);
         (!busy).then_some(unit)
     }
 
-    /// One sync at a time makes everything durable that was written before it began.
+    /// Starts a sync of the data area if one is needed and none is in flight. It covers all writes completed before it
+    /// starts.
     fn sync_data(&mut self) {
         let checkpoint = self.checkpoint.wants_sync();
         if self.pipeline.sync.is_some() || (self.pipeline.placed.is_empty() && !checkpoint) {
@@ -431,7 +438,7 @@ impl Store {
         }
     }
 
-    /// Lets the changes go that waited behind a placed one, up to the next that is placed itself.
+    /// Dispatches the chunk's changes that waited behind a direct write, up to and including the next direct write.
     fn release_held(&mut self, id: ChunkId) {
         let Some(chunk) = self.chunks.get_mut(&id) else { return };
         chunk.placing = false;
@@ -443,7 +450,7 @@ impl Store {
         }
     }
 
-    /// Group commit: everything queued, up to the largest group, in one durable write.
+    /// Group commit: writes all queued records, up to `MAX_GROUP_BYTES`, in one durable write.
     fn write_group(&mut self) {
         if self.pipeline.in_flight.is_some() || self.pipeline.journal.is_empty() {
             return;
@@ -497,7 +504,7 @@ impl Store {
         self.pipeline.folded = self.ring.head;
     }
 
-    /// A change is durable: it moves from pending to stable.
+    /// Moves a change that has become durable from the pending to the stable state.
     fn fold(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
         let record = &work.record;
         self.pipeline.pending -= 1;
@@ -533,7 +540,7 @@ impl Store {
         self.space.quarantine(freed, checkpoint);
     }
 
-    /// Frees units that neither a checkpoint nor a reader is at any more.
+    /// Frees quarantined units and slots once no checkpoint or read accesses them.
     fn release_quarantine(&mut self) {
         let completed = self.checkpoint.completed();
         let (mut waiting, mut units) = (Vec::new(), 0);
@@ -569,7 +576,7 @@ impl Store {
         self.balance();
     }
 
-    /// Has the file system set space aside for chunks to come.
+    /// Asks the file system to preallocate the next batch of units, if one is due.
     fn back_units(&mut self) {
         let Some((first, count)) = self.space.back_next() else { return };
         let geometry = &self.superblock.geometry;
@@ -580,13 +587,13 @@ impl Store {
         self.device.submit(Op::Allocate { offset, length }, Box::new(done));
     }
 
-    /// Asks for space again where there was none: others may have given some back.
+    /// Retries preallocation, because the file system may have gained free space. Call about once a second.
     pub fn look_for_space(&mut self) {
         self.space.ask_again();
         self.settle();
     }
 
-    /// The channel that completions report on.
+    /// Creates the channel for completion events.
     pub(super) fn events() -> (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>) {
         mpsc::unbounded_channel()
     }

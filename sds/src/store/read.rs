@@ -1,9 +1,9 @@
-//! Reading: what is in memory at once, what is on disk through the device, every block from disk checked against its
-//! CRC32C before anybody sees it.
+//! The read path. Blocks in memory are returned at once. Blocks from disk are verified against their CRC32C before they
+//! are returned.
 //!
-//! A read that goes to disk pins the blocks it needs until the device has answered, so that no checkpoint and no new
-//! owner of the unit changes them underneath. Reads asked for after a block changed find it in memory, so nobody waits
-//! for new readers, only for old ones.
+//! A disk read pins its blocks until it completes, so that neither a checkpoint nor a new owner of the unit overwrites
+//! them. Reads issued after a block changed find it in memory, so writeback waits only for earlier reads and cannot be
+//! starved by new ones.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,7 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 /// Units with ended reads that may stay in [`Readers`], so that it is not pruned at each read.
 const UNPRUNED_UNITS: usize = 32;
 
-/// A read on its way. Dropping it is fine; the device finishes regardless.
+/// The future of a read. It may be dropped; the device IO completes regardless.
 #[derive(Debug)]
 pub struct Read {
     chunk: ChunkId,
@@ -73,7 +73,7 @@ impl Future for Read {
     }
 }
 
-/// Blocks of a unit that a running read needs.
+/// A pin on the blocks of a unit that a read in flight needs.
 pub(super) struct Reader {
     blocks: BlockSet,
     awaited: Arc<AtomicBool>,
@@ -82,7 +82,8 @@ pub(super) struct Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        // By now `Weak::upgrade` fails, so whoever sets the flag and looks again does not miss this.
+        // `Weak::upgrade` already fails here, so a waiter that sets the flag and then checks again cannot miss this
+        // wake-up.
         if self.awaited.load(Ordering::SeqCst) {
             drop(self.sender.send(Event::ReaderGone));
         }
@@ -93,12 +94,13 @@ impl Drop for Reader {
 #[derive(Default)]
 pub(super) struct Readers {
     of_unit: BTreeMap<UnitId, Vec<Weak<Reader>>>,
-    /// With so many units, those whose reads have ended are forgotten.
+    /// When `of_unit` reaches this size, units without reads in flight are pruned.
     prune_at: usize,
 }
 
 impl Readers {
-    /// Whether a read of these blocks (none: of any) runs. If so the flag is set first, so its end makes an event.
+    /// Whether a read of `blocks` (of any block if `None`) is in flight. Sets `awaited` before checking, so that the
+    /// read sends an event when it finishes.
     pub(super) fn are_reading(&mut self, unit: UnitId, blocks: Option<&BlockSet>, awaited: &AtomicBool) -> bool {
         let Some(readers) = self.of_unit.get_mut(&unit) else { return false };
         awaited.store(true, Ordering::SeqCst);
@@ -125,8 +127,8 @@ impl Readers {
 }
 
 impl Store {
-    /// Reads whole blocks with their checksums, as they are after every change asked for before this call. A chunk that
-    /// does not exist is zeros without a version.
+    /// Reads whole blocks with their checksums, including all changes submitted before this call. A chunk that does not
+    /// exist reads as zeros without a version.
     pub fn read(&mut self, chunk: ChunkId, range: BlockRange) -> Read {
         let ready = |result| Read::ready(chunk, result);
         if let Some(poison) = &self.poison {
@@ -176,15 +178,15 @@ impl Store {
         Read::waiting(chunk, receiver)
     }
 
-    /// Until it is dropped, nobody changes these blocks of a unit.
+    /// Pins blocks of a unit: they are not overwritten until the returned guard is dropped.
     pub(super) fn pin(&mut self, unit: UnitId, blocks: BlockSet) -> Arc<Reader> {
         let pin = Arc::new(Reader { blocks, awaited: Arc::clone(&self.awaits_readers), sender: self.sender.clone() });
         self.readers.add(unit, &pin);
         pin
     }
 
-    /// Which blocks of a range hold data, a bit each by its number in the chunk, as after every change asked for so far:
-    /// the others read as zeros. Of a poisoned store nothing is known, and all may.
+    /// Returns a bitmap, indexed by block in the chunk, of the blocks in `range` that hold data, including pending
+    /// changes. The others read as zeros. A poisoned store reports the whole range, because its state is unknown.
     pub fn written(&self, chunk: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
         if self.poison.is_some() {
             return BlockSet::of(range).0;
@@ -198,7 +200,7 @@ impl Store {
         written.0
     }
 
-    /// All checksums of a chunk, as after every change asked for so far; none if there is no such chunk.
+    /// Returns all checksums of a chunk including pending changes, or `None` if the chunk does not exist.
     pub fn checksums(&self, chunk: ChunkId) -> Option<Checksums> {
         let entry = self.chunks.get(&chunk)?;
         let state = entry.state();
@@ -206,13 +208,13 @@ impl Store {
         (state != ChunkState::Absent).then(|| Checksums { version: state.version(), blocks: blocks() })
     }
 
-    /// The poison, if the device is out of service.
+    /// Returns the fatal error if the device is out of service.
     pub const fn poison(&self) -> Option<&Poison> {
         self.poison.as_ref()
     }
 }
 
-/// What is left to do when the device has answered.
+/// The state needed to verify and assemble a read once the disk IO completes.
 struct Job {
     chunk: ChunkId,
     range: BlockRange,

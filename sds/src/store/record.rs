@@ -1,13 +1,14 @@
-//! Journal records: one change each, of one chunk or one placement group, whole.
+//! Journal records. Each is one atomic change of one chunk stack or one PG.
 //!
-//! The same value is what waits in memory until it is durable, what is encoded into a group, and what replay applies
-//! again. A record after its length (u32), little-endian: kind u8, placed u8, pg 8, chunk 20, version 16, unit u32,
-//! watermark u64, volatility u64; then u32 counts followed by: runs (first u16, count u16, has data u8, checksums),
-//! operations, low-water marks; then the bytes of all runs with data unless `placed`.
+//! The same value serves as the pending change in memory, is encoded into a journal group, and is applied by replay.
+//! Encoding, little-endian: length u32, kind u8, placed u8, pg 8, chunk 20, version 16, unit u32, watermark u64,
+//! volatility u64; then three lists, each after a u32 count: runs (first u16, count u16, has data u8, checksums),
+//! operations, low-water marks; then the data of all runs, unless `placed` says that it was written directly to the
+//! data area.
 //!
-//! One that concerns layers above 0 has `ABOVE` added to its kind, and before the bytes three lists after their u32 counts: runs (layer
-//! u32, first u16, count u16, what u8, checksums), spots (unit u32, position u8), merges (from u32, into u32, end u16). The bytes of
-//! those runs come last. Only devices of format 2 have such records.
+//! A record that changes layers above 0 has `ABOVE` set in its kind, and three more counted lists before the data: runs
+//! (layer u32, first u16, count u16, content tag u8, checksums), slots (unit u32, position u8), merges (from u32, into
+//! u32, end u16). The data of those runs comes last. Only devices of format 2 have such records.
 
 use bytes::Bytes;
 use pflex_proto::{
@@ -22,37 +23,37 @@ use super::{
     types::{BlockRange, Client, LayerRun, Operation, OperationSnapshot, Run},
 };
 
-/// A 1 MiB piece of the data area.
+/// Index of a unit: a 1 MiB extent of the data area.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct UnitId(pub(super) u32);
 
-/// Runs from this many blocks on (64 KiB) go to the data area at once, if their place is unreferenced: below, one
-/// sequential journal write beats a random write and a flush.
+/// Runs of at least this many blocks (64 KiB) are written directly to the data area if their target is unreferenced.
+/// For smaller runs, one sequential journal write beats a random write and a flush.
 pub(super) const LARGE_BLOCKS: usize = 16;
 const NO_UNIT: u32 = u32::MAX;
-/// Added to the kind of a record that has [`Above`].
+/// Flag in the kind byte of a record that has [`Above`].
 const ABOVE: u8 = 0x40;
-/// Operations in one record: 2,048 clients with 32 in flight each.
+/// Maximum operation ids in one record: 2,048 clients with 32 in flight each.
 pub(super) const MAX_OPERATIONS: usize = 1 << 16;
 
 /// What a record does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// Runs, version, operation (S4, S7).
+    /// An ordered write: runs, version and operation id (S4, S7).
     Write = 1,
-    /// Runs, version, and all operations of the chunk (S1).
+    /// Reconciliation of a chunk: runs, version and all of its operation ids (S1).
     Fix = 2,
-    /// Runs only: an unsynced chunk's blocks, or a repair.
+    /// Changes blocks but not the version: resync, repair, merge or compaction.
     Blocks = 3,
-    /// The chunk equals nothing until `SetVersion` (S10).
+    /// The chunk matches no version until `SetVersion` (S10).
     MarkUnsynced = 4,
     /// The chunk is synced, at this version.
     SetVersion = 5,
-    /// The chunk and its operations are forgotten, without a tombstone.
+    /// Removes the chunk and its operation ids, without a tombstone.
     Remove = 6,
-    /// The operation table and the watermark are replaced; its version says which sequences were given (S25).
+    /// Replaces the operation table and the watermark. The record's version holds the highest sequence assigned (S25).
     ReplaceOperations = 7,
-    /// What is left of the placement group after its chunks were removed is forgotten.
+    /// Removes the PG's remaining state after its chunks were removed.
     DropPg = 8,
 }
 
@@ -74,7 +75,7 @@ impl Kind {
     }
 }
 
-/// See the module.
+/// One atomic change, as it is held in memory and written to the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) kind: Kind,
@@ -87,7 +88,7 @@ pub(super) struct Record {
     pub(super) volatility: VolatilityId,
     pub(super) runs: Vec<Run>,
     pub(super) operations: OperationSnapshot,
-    /// Boxed: nearly no record has it.
+    /// Changes to layers above 0. Boxed because few records have any.
     pub(super) above: Option<Box<Above>>,
 }
 
@@ -95,16 +96,17 @@ pub(super) struct Record {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct Above {
     pub(super) runs: Vec<LayerRun>,
-    /// Where the blocks of runs with data are from then on, in their order.
+    /// The slot of each data block in `runs`, in order.
     pub(super) spots: Vec<Spot>,
-    /// These come first.
+    /// Applied before `runs`.
     pub(super) merges: Vec<Merge>,
-    /// The spots were free and follow each other. Not in the journal: nobody asks after that.
+    /// The slots are newly allocated and contiguous, which allows a direct write. Not journaled, because replay does
+    /// not need it.
     pub(super) is_stretch: bool,
 }
 
 impl Above {
-    /// Blocks with data.
+    /// Returns the number of blocks with data.
     pub(super) fn blocks(&self) -> usize {
         self.runs.iter().map(|change| change.run.checksums.len()).sum()
     }
@@ -136,7 +138,7 @@ impl Above {
         }
     }
 
-    /// Without the bytes of the runs; with whether each has any.
+    /// Decodes everything but the runs' data. Also returns, for each run, whether it has data.
     fn decode(reader: &mut Reader<'_>) -> Result<(Self, Vec<bool>), CodecError> {
         let (mut above, mut has_data) = (Self::default(), Vec::new());
         for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
@@ -161,10 +163,10 @@ impl Above {
     }
 }
 
-/// Of a run in [`Above`]; else 1 is zeros and 0 is nothing.
+/// Content tag of a run in [`Above`] that has data. Tag 1 means zero markers, and tag 0 unmaps the blocks.
 const DATA: u8 = 2;
 const NO_LAYER: u32 = u32::MAX;
-/// In one record: more than fit into a journal group.
+/// Decoding limit for each list in `Above`; more entries than fit into a journal group.
 const MAX_LAYER_RUNS: usize = 1 << 20;
 
 fn range(first: u16, count: u16) -> Result<BlockRange, CodecError> {
@@ -173,7 +175,7 @@ fn range(first: u16, count: u16) -> Result<BlockRange, CodecError> {
 }
 
 impl Record {
-    /// One with nothing in it, to be filled in.
+    /// Creates an empty record for the caller to fill in.
     pub(super) fn new(kind: Kind, pg: PgId, chunk: ChunkId) -> Self {
         Self {
             kind,
@@ -194,7 +196,7 @@ impl Record {
         self.kind == Kind::Remove || self.runs.iter().any(|run| run.blocks.is_whole() && run.data.is_none())
     }
 
-    /// The only run, if its bytes are worth a write of their own.
+    /// Returns the record's run if it is the only one and large enough for a direct write to the data area.
     pub(super) fn large_run(&self) -> Option<&Run> {
         let run = match (self.runs.as_slice(), &self.above) {
             ([run], None) => run,
@@ -204,17 +206,17 @@ impl Record {
         (run.data.is_some() && usize::from(run.blocks.count()) >= LARGE_BLOCKS).then_some(run)
     }
 
-    /// Whether the unit of layer 0 goes to another layer.
+    /// Whether the record merges layer 0 away, which turns its unit into a packed unit.
     pub(super) fn hands_over(&self) -> bool {
         self.above.as_ref().is_some_and(|above| above.merges.iter().any(|merge| merge.from == LayerId(0)))
     }
 
-    /// Whether layer 0 needs a unit for it.
+    /// Whether the record writes data to layer 0, which then needs a unit.
     pub(super) fn has_data(&self) -> bool {
         self.runs.iter().any(|run| run.data.is_some())
     }
 
-    /// Bytes of the encoding, with the runs' bytes unless they are elsewhere.
+    /// Returns the encoded size, which includes the runs' data unless `placed`.
     pub(super) fn encoded_bytes(&self, placed: bool) -> usize {
         let data: usize = if placed { 0 } else { self.data().map(Bytes::len).sum() };
         let runs: usize = self.runs.iter().map(|run| 2 + 2 + 1 + 4 + 4 * run.checksums.len()).sum();
@@ -266,7 +268,8 @@ impl Record {
         self.runs.iter().chain(above).filter_map(|run| run.data.as_ref())
     }
 
-    /// Takes one record off the front of `payload`, sharing its memory; with the unit its data was placed in, if so.
+    /// Decodes one record from the front of `payload`, sharing its memory. Also returns the target unit if the data was
+    /// written directly.
     pub(super) fn decode(payload: &mut Bytes) -> Result<(Self, Option<UnitId>), CodecError> {
         let length = Reader::new(payload).get::<u32>()? as usize;
         if length < 4 || length > payload.len() {
@@ -310,7 +313,8 @@ impl Record {
             if !has_data {
                 continue;
             }
-            // Of placed data only the checksums are here; the marker below keeps "zeros" and "elsewhere" apart.
+            // A directly written run has only its checksums here. Empty `data`, as opposed to `None`, distinguishes it
+            // from zeros.
             let length = if placed == 1 { 0 } else { run.blocks.bytes() };
             if body.len() - at < length {
                 return Err(CodecError::Truncated { at, missing: length - (body.len() - at) });

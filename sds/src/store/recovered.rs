@@ -1,4 +1,4 @@
-//! What a device has when it is opened: its rows in `sds_local.db`, and the journal on top of them. Nothing is written.
+//! Recovery at open: loads a device's rows from `sds_local.db` and replays the journal over them. Writes nothing.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::device::Device;
 
-/// See the module.
+/// A device's state after journal replay.
 pub(super) struct Recovered {
     pub(super) chunks: BTreeMap<ChunkId, (PgId, Stable)>,
     pub(super) pgs: BTreeMap<PgId, (u64, Operations)>,
@@ -45,7 +45,7 @@ impl Recovered {
             Identity { uuid: superblock.uuid, generation: superblock.generation, incarnation: superblock.incarnation };
         let mut replay = Replay::new(device, superblock.geometry, &identity, tail)?;
         let note = known_note(meta, superblock)?;
-        // Before it is replayed: what an older tail points at may have been overwritten.
+        // Check before replay: the tail in a stale database may point at journal space that has been overwritten.
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(*superblock), what };
         note.check_batches(replay.seen.batches).map_err(incomplete)?;
         let mut recovered = Self::rows(meta, superblock.uuid, tail, sorted, note)?;
@@ -95,7 +95,7 @@ impl Recovered {
         Ok(Self { chunks, pgs, sorted, dirty, tail, head: tail, next_record: last + 1, groups: 0, note })
     }
 
-    /// The same as when its group became durable, except that rows may be newer than the record.
+    /// Replays a record as the pipeline applies a durable one, but skips rows that already include it.
     fn fold(&mut self, record: &Record, placed: Option<UnitId>, number: u64, at: Position) {
         self.next_record = self.next_record.max(number + 1);
         let mut id = record.pg;
@@ -126,7 +126,7 @@ impl Recovered {
     }
 }
 
-/// A device of which nothing was noted has nothing to compare with.
+/// Loads the progress record. Without one of this generation it returns zero counts.
 fn known_note(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Note, OpenError> {
     let row = meta.rows(superblock.uuid, MetaTable::Notes)?.into_iter().find(|(key, _)| key.is_empty());
     let note = row.map(|(_, row)| Note::decode_row(&row)).transpose().map_err(codec("note row"))?;

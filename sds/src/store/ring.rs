@@ -1,13 +1,14 @@
-//! The journal ring: where groups of records go, and how replay finds them again.
+//! The journal ring: placement of journal groups (the records of one group commit), and their replay.
 //!
-//! Positions count bytes forever (`lsn`); a group stands at `lsn` modulo the ring's size, starts on a block, and never
-//! wraps: one that does not fit before the end starts the next lap. At most one group is being written, so after a crash
-//! only the last one can be torn, and a sound group with a higher sequence behind a bad one proves corruption.
+//! Positions are byte counts that never wrap (`lsn`). A group is stored at `lsn` modulo the ring's size, starts on a
+//! block boundary and is contiguous: if it does not fit before the end of the ring, it starts the next lap. At most one
+//! group is in flight, so a crash can tear only the last one, and a valid group with a higher sequence after a bad one
+//! proves corruption.
 //!
-//! A group is a header of 128 bytes, the records, zeros up to a whole block. Header, little-endian: magic 8, header crc
-//! u32 (of the 128 bytes with this field zero), payload crc u32, device uuid 16, generation u64, incarnation u64,
-//! sequence u64, own lsn u64, payload bytes u32, records u32, number of the first record u64, batches of `sds_local.db` that
-//! were durable u64 (`note`; 0 in earlier releases), zeros.
+//! A group is a 128-byte header, the records, and zero padding to a whole block. Header, little-endian: magic 8, header
+//! crc u32 (of the 128 bytes with this field zero), payload crc u32, device uuid 16, generation u64, incarnation u64,
+//! sequence u64, own lsn u64, payload bytes u32, records u32, number of the first record u64, count of durable
+//! `sds_local.db` batches u64 (see `note`; 0 in earlier releases), zeros.
 
 use bytes::Bytes;
 use pflex_proto::{
@@ -18,7 +19,7 @@ use pflex_proto::{
 use super::{error::OpenError, superblock::Geometry};
 use crate::device::{self, ALIGNMENT, AlignedBuffer, Device};
 
-/// "pflexJNL".
+/// Starts every journal group's header.
 const MAGIC: [u8; 8] = *b"pflexJNL";
 /// Bytes of a group's header.
 pub(super) const HEADER_BYTES: usize = 128;
@@ -26,7 +27,7 @@ const CRC_AT: usize = 8;
 /// The largest group: bounds both the latency of one durable write and what the end of a lap may waste.
 pub(super) const MAX_GROUP_BYTES: usize = 4 << 20;
 
-/// A place in the journal: the next group has this sequence and stands here, or at the start of the next lap.
+/// A journal position: the group with this sequence starts at `lsn`, or at the start of the next lap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Position {
     pub(super) lsn: u64,
@@ -34,11 +35,11 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// Of an empty journal.
+    /// Head and tail of an empty journal.
     pub(super) const START: Self = Self { lsn: 0, sequence: 1 };
 }
 
-/// Which device's journal, in which life: goes into every header.
+/// The device, generation and incarnation that are stamped into every group header.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Identity {
     pub(super) uuid: DeviceUuid,
@@ -46,7 +47,8 @@ pub(super) struct Identity {
     pub(super) incarnation: Incarnation,
 }
 
-/// Space accounting. Everything between tail and head is needed; `reserved` is promised to admitted changes.
+/// Space accounting of the ring. The bytes between tail and head are live; `reserved` bytes are held for admitted
+/// changes.
 #[derive(Debug)]
 pub(super) struct Ring {
     offset: u64,
@@ -69,9 +71,9 @@ impl Ring {
         self.head.lsn - self.tail.lsn
     }
 
-    /// Promises room for a change unless less than `keep` would stay free for others (S24).
+    /// Reserves `bytes` for a change. Returns `false` if fewer than `keep` bytes would stay free (S24).
     pub(super) const fn reserve(&mut self, bytes: u64, keep: u64) -> bool {
-        // One largest group may be lost to the end of the lap.
+        // Up to one maximum-size group may be wasted at the end of the lap.
         if self.used() + self.reserved + bytes + keep + MAX_GROUP_BYTES as u64 > self.bytes {
             return false;
         }
@@ -79,17 +81,18 @@ impl Ring {
         true
     }
 
-    /// Takes back a promise that turned out too large.
+    /// Releases the excess of a reservation.
     pub(super) const fn unreserve(&mut self, bytes: u64) {
         self.reserved -= bytes;
     }
 
-    /// What a change of this encoded size takes at most: alone in a group.
+    /// Returns the most ring space that a record of this encoded size can take, which is when it is alone in a group.
     pub(super) const fn cost(record_bytes: usize) -> u64 {
         (HEADER_BYTES + record_bytes).next_multiple_of(ALIGNMENT) as u64
     }
 
-    /// Turns promises into a place: the group's position and its device offset; moves the head behind it.
+    /// Allocates a group at the head and releases its `promised` reserved bytes. Returns the group's position and
+    /// device offset.
     pub(super) fn place(&mut self, group_bytes: u64, promised: u64) -> (Position, u64) {
         let at = Position { lsn: start_of(self.head.lsn, group_bytes, self.bytes), sequence: self.head.sequence };
         self.reserved -= promised;
@@ -103,7 +106,7 @@ const fn start_of(lsn: u64, group_bytes: u64, ring_bytes: u64) -> u64 {
     if lsn % ring_bytes + group_bytes > ring_bytes { lsn.next_multiple_of(ring_bytes) } else { lsn }
 }
 
-/// Fills in the header at the front of a group whose records stand behind it.
+/// Pads a group whose records are already in `buffer`, and fills in its header.
 pub(super) fn seal(
     buffer: &mut AlignedBuffer,
     identity: &Identity,
@@ -162,7 +165,7 @@ impl Header {
         out
     }
 
-    /// None unless it is a sound header of this device and generation.
+    /// Returns `None` unless `block` starts with a valid header of this device and generation.
     fn decode(block: &[u8], uuid: DeviceUuid, generation: u64) -> Option<Self> {
         if block[..8] != MAGIC {
             return None;
@@ -188,18 +191,18 @@ impl Header {
     }
 }
 
-/// What the headers of a whole ring say, also of groups that are not needed any more.
+/// The maxima over all group headers in the ring, including those before the tail.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Seen {
-    /// The newest group that was begun; 0: none.
+    /// The highest group sequence, even if that group is torn; 0 if there is none.
     pub(super) group: u64,
-    /// The most batches of `sds_local.db` that one knows to be durable.
+    /// The highest count of durable `sds_local.db` batches.
     pub(super) batches: u64,
 }
 
 /// A group as replay found it.
 pub(super) struct Group {
-    /// Where it stands.
+    /// The group's position in the journal.
     pub(super) at: Position,
     /// Its records, encoded.
     pub(super) payload: Bytes,
@@ -219,7 +222,7 @@ pub(super) struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    /// Reads all of the ring once.
+    /// Scans the whole ring for headers and prepares to replay from `tail`.
     pub(super) fn new(
         device: &'a dyn Device,
         geometry: Geometry,
@@ -232,7 +235,7 @@ impl<'a> Replay<'a> {
         Ok(replay)
     }
 
-    /// The next group; none at the journal's end.
+    /// Returns the next group, or `None` at the end of the journal.
     pub(super) fn next_group(&mut self) -> Result<Option<Group>, OpenError> {
         let ring = self.geometry.journal_bytes;
         for lsn in [self.next.lsn, self.next.lsn.next_multiple_of(ring)] {
@@ -264,8 +267,8 @@ impl<'a> Replay<'a> {
         Ok(Some(Group { at, payload: payload.freeze(), records, first_record }))
     }
 
-    /// A torn last group is the normal end. A later group behind it is not: something that was acknowledged is gone,
-    /// and the device must say so rather than come up without it.
+    /// Fails if a later group follows the unreadable one. A torn last group is normal, but a gap means that
+    /// acknowledged writes are lost, and the device must not start without them.
     const fn check_end(&self) -> Result<(), OpenError> {
         if self.seen.group > self.next.sequence {
             let offset = self.geometry.journal_offset() + self.next.lsn % self.geometry.journal_bytes;
@@ -283,7 +286,7 @@ impl<'a> Replay<'a> {
             for (at, block) in (offset - start..).step_by(ALIGNMENT).zip(bytes.chunks_exact(ALIGNMENT)) {
                 let Some(header) = Header::decode(block, self.uuid, self.generation) else { continue };
                 if header.at.lsn % self.geometry.journal_bytes != at {
-                    // Somebody's data that looks like one.
+                    // User data that looks like a header.
                     continue;
                 }
                 seen.group = seen.group.max(header.at.sequence);
@@ -301,7 +304,7 @@ const _: () = assert!(super::superblock::MIN_JOURNAL >= 4 * MAX_GROUP_BYTES as u
 mod tests {
     use super::*;
 
-    /// What commit 15f8ebe wrote; zeros follow.
+    /// A header as written by commit 15f8ebe, without its trailing zeros.
     const EARLIER: [&str; 2] = [
         "70666c65784a4e4c17b6897944332211020202020202020202020202020202020100000000000000",
         "0300000000000000070000000000000000200000000000002c010000020000000900000000000000",

@@ -1,12 +1,12 @@
-//! The chunks of a device are sorted into more placement groups than before (S25).
+//! PG split: reassigns a device's chunks when a pool's PG count grows (S25).
 //!
-//! With `n` groups a chunk belongs to group `hash & (n - 1)`, so with twice as many group `i` becomes `i` and `i + n`. Both go
-//! on from what the one knew: its watermark, the sequences it gave, its clients' low-water marks, and of its operations those on
-//! their own chunks.
+//! With `n` PGs a chunk belongs to PG `hash & (n - 1)`, so doubling splits PG `i` into `i` and `i + n`. Both inherit
+//! the parent's watermark, highest sequence and client low-water marks, and the operation ids of their own chunks.
 //!
-//! One batch of rows makes it so, while nothing is on its way to the journal and no checkpoint runs: every group of the pool,
-//! the configurations of the new ones (data without one counts as half a copy), and the count in the device's row. Chunk rows and
-//! journal records stay as they are: the count says which group their chunk is in, whatever group they name.
+//! The split is one metadata batch, committed while no change is pending and no checkpoint runs. It holds the row of
+//! every PG of the pool, the configurations of the new PGs (data without a configuration counts as a partial replica),
+//! and the PG count in the device row. Chunk rows and journal records are not rewritten: the count determines a chunk's
+//! PG, whichever PG they name.
 
 use std::{
     collections::BTreeMap,
@@ -31,17 +31,17 @@ use super::{
     types::{ChunkState, Durable},
 };
 
-/// Into how many groups the chunks of a pool are sorted.
+/// The PG count by which a pool's chunks are assigned to PGs on this device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sorting {
     /// The pool.
     pub pool: PoolId,
-    /// A power of two.
+    /// The number of PGs; a power of two.
     pub pg_count: u32,
 }
 
 impl Sorting {
-    /// The group of a chunk that was in this one when there were fewer.
+    /// Returns the current PG of a chunk that was in `pg` before a split. PGs of other pools are returned unchanged.
     pub fn group_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
         if pg.pool != self.pool {
             return pg;
@@ -49,7 +49,7 @@ impl Sorting {
         PgId { pool: pg.pool, index: pg_of(chunk.vtree, chunk.index, self.pg_count) }
     }
 
-    /// The groups that one of `from` groups has become, itself aside.
+    /// Returns the new PGs that split off `pg` when the count grew from `from`, excluding `pg` itself.
     pub fn halves(&self, pg: PgId, from: u32) -> impl Iterator<Item = PgId> + use<> {
         let (pool, to) = (self.pool, self.pg_count);
         let others = (1..).map_while(move |step: u32| from.checked_mul(step)?.checked_add(pg.index.0));
@@ -60,21 +60,22 @@ impl Sorting {
     }
 }
 
-/// As the device's row has it.
+/// A pool's last PG split, as stored in the device row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Sorted {
     pub(super) into: Sorting,
-    /// The first journal record after it. Of a group without a row, what earlier ones say of the group is over.
+    /// Number of the first journal record after the split. Replay does not recreate a PG without a row from earlier
+    /// records.
     pub(super) before: u64,
 }
 
 wire_fields!(Sorting { pool, pg_count });
 
-/// Pools of a device's row: the one it is in and those it was in, as long as groups of them are here.
+/// Maximum pools in a device row: the current pool, and former pools that still have PGs on the device.
 const MAX_POOLS: usize = 1024;
 
-/// Of each pool that the device has groups of; the pool that it is in comes last. A device may be given to another pool, and back
-/// while its old copies are still there.
+/// The last split of each pool that has PGs on this device, with the current pool last. A device may move to another
+/// pool and back while its old replicas still exist.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct SortedPools(Vec<Sorted>);
 
@@ -87,26 +88,28 @@ impl SortedPools {
         self.0.last().copied()
     }
 
-    /// Rows and records of before a sorting name the group that the chunk was in then.
+    /// Returns a chunk's current PG. Rows and records from before a split name the parent PG.
     pub(super) fn group_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
         self.of(pg.pool).map_or(pg, |sorted| sorted.into.group_of(pg, chunk))
     }
 
-    /// No record is older than this.
+    /// Returns the number of the last record before the latest split, a lower bound for record numbering after
+    /// recovery.
     pub(super) fn newest_record(&self) -> u64 {
         self.0.iter().map(|sorted| sorted.before - 1).max().unwrap_or_default()
     }
 
-    /// With this one as the last; of pools that nothing is here of nothing is kept.
+    /// Returns a copy with `sorted` as the last entry, without the pools for which `is_here` is false.
     fn with(&self, sorted: Sorted, is_here: impl Fn(PoolId) -> bool) -> Self {
         let others = self.0.iter().filter(|other| other.into.pool != sorted.into.pool && is_here(other.into.pool));
         let others: Vec<_> = others.copied().collect();
-        // The oldest go if there are too many, which nobody has seen: a device keeps old copies for a minute.
+        // Drop the oldest entries beyond the limit. This is not expected, because stale replicas are removed after a
+        // minute.
         let too_many = (others.len() + 1).saturating_sub(MAX_POOLS);
         Self(others.into_iter().skip(too_many).chain([sorted]).collect())
     }
 
-    /// The end of the device's row, and its format.
+    /// Appends the end of the device row and returns the row format that it requires.
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> u8 {
         match self.0.as_slice() {
             [] => 1,
@@ -152,38 +155,39 @@ impl Wire for Sorted {
 }
 
 impl Store {
-    /// The pool that the device is in, and into how many groups its chunks are sorted; none: nobody has said yet.
+    /// Returns the device's current pool and its PG count, or `None` if not recorded yet.
     pub fn sorting(&self) -> Option<Sorting> {
         self.sorted.last().map(|sorted| sorted.into)
     }
 
-    /// Into how many groups the chunks of a pool are sorted; none: nobody has said yet.
+    /// Returns the PG count of `pool` on this device, or `None` if not recorded yet.
     pub fn sorting_of(&self, pool: PoolId) -> Option<Sorting> {
         self.sorted.of(pool).map(|sorted| sorted.into)
     }
 
-    /// Groups of which there is anything here.
+    /// Iterates over the PGs that have any state in this store.
     pub fn groups(&self) -> impl Iterator<Item = PgId> {
         self.pgs.keys().copied()
     }
 
-    /// A sorting is due, or is not any more. While it is, no checkpoint begins that nobody waits for.
+    /// Sets whether a PG split is pending. While it is, a checkpoint starts only if a change waits for ring space.
     pub const fn expect_sort(&mut self, due: bool) {
         self.checkpoint.hold(due);
     }
 
-    /// Neither runs a checkpoint nor waits a change for one: what is still on its way has its place in the ring.
+    /// Whether no checkpoint is running and no change waits for one, so that all pending changes have ring space.
     pub fn is_quiet(&self) -> bool {
         !self.checkpoint.is_active() && !self.pipeline.has_waiting()
     }
 
-    /// Everything asked for is durable, too.
+    /// Whether no checkpoint is running and all submitted changes are durable.
     pub fn is_at_rest(&self) -> bool {
         self.is_quiet() && self.pipeline.is_idle()
     }
 
-    /// Sorts the chunks of a pool, of `from` groups until now, and remembers `configs`, which are the new groups'. The owner asks
-    /// for no change meanwhile, and has none set aside space. Waits until every earlier change is durable; returns those.
+    /// Splits a pool's `from` PGs into `into.pg_count` and persists `configs`, the new PGs' configurations. The owner
+    /// must hold no space reservations and submit no changes meanwhile. First waits for all earlier changes to become
+    /// durable, and returns their reports.
     ///
     /// # Errors
     /// When the device is or goes out of service.
@@ -228,7 +232,7 @@ impl Store {
         Ok(durable)
     }
 
-    /// Ready when everything asked for is durable and no checkpoint runs.
+    /// Ready when all submitted changes are durable and no checkpoint is running.
     fn poll_rest(&mut self, context: &mut Context<'_>, durable: &mut Vec<Durable>) -> Poll<Result<(), Poison>> {
         loop {
             if let Some(poison) = &self.poison {
@@ -247,8 +251,8 @@ impl Store {
         }
     }
 
-    /// What each group of the pool knows afterwards. Everything is durable, so visible and durable are the same. A half that is
-    /// here already is no half of this: it knows what it knew, and gets its chunks.
+    /// Builds the operation table of each PG after the split. Nothing is pending, so the visible and durable tables are
+    /// equal. A child PG that already exists keeps its own table and only gains the chunks.
     fn tables_of(&self, into: Sorting, from: u32) -> BTreeMap<PgId, pg::Operations> {
         let mut tables = BTreeMap::new();
         for (id, entry) in self.pgs.iter().filter(|(id, _)| id.pool == into.pool) {
@@ -285,7 +289,7 @@ impl Store {
     }
 }
 
-/// The group that one was part of when there were `from`.
+/// Returns the parent of `pg` at the time when the pool had `from` PGs.
 pub fn was(pg: PgId, from: u32) -> PgId {
     PgId { index: PgIndex(pg.index.0 & (from - 1)), ..pg }
 }

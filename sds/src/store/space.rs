@@ -1,12 +1,13 @@
-//! Free units, what is reserved of them (S4), and what is on its way to being free.
+//! The unit allocator: free units, space reservations (S4), and quarantine.
 //!
-//! A unit that a chunk let go is not free at once: a running checkpoint may still write into it and readers may still
-//! read from it. It waits in quarantine until both are over.
+//! A released unit is not reusable at once, because a running checkpoint may still write to it and reads may still be
+//! in flight. It stays in quarantine until both have finished.
 //!
-//! On a thin device, a file that takes its space from a file system, free units are *backed* some way ahead of their use:
-//! a file system that is full is found out before a write is ordered that would need it, and the device is full then. Units that
-//! were in use when the device was opened are not known to be backed: builds of before took them without. They are backed beside,
-//! a few each second ([`OLD_BATCHES`]), and one for which there is no space makes the device full, too.
+//! On a thin device (a file that takes its space from a file system) free units are preallocated, or *backed*, ahead of
+//! their use. So a full file system is detected before a write that needs the space is ordered, and the device then
+//! counts as full. Units in use at open may not be preallocated, because earlier builds did not do so. They are
+//! preallocated in the background, a few batches per second ([`OLD_BATCHES`]); a failure there also makes the device
+//! full.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,63 +15,64 @@ use pflex_proto::ids::{ChunkId, PgId};
 
 use super::{chunk::Freed, record::UnitId};
 
-/// Backed units beyond what is reserved: more than the chunks that come into being while one allocation runs. The owner
-/// takes 64 requests before it hears of an allocation's end.
+/// Units to keep preallocated beyond the reserved ones. Exceeds the number of chunks created during one preallocation:
+/// the owner takes 64 requests before it sees the completion.
 const AHEAD: usize = 128;
-/// Allocations for units of before, between two looks of the owner, which come each second: 1 GiB a second. Nearly all find their
-/// space there, which is a look at an extent.
+/// Preallocations per second for units that were in use at open: 1 GiB/s. Nearly all of those units are allocated
+/// already, so a call costs only an extent lookup.
 const OLD_BATCHES: u32 = 64;
-/// Of one allocation. One that fails is tried again in halves: the last megabytes of a file system count too.
+/// Maximum units per preallocation. A failed one is retried at half the size, to use a file system's last megabytes
+/// too.
 const BATCH: u32 = 16;
 
-/// See the module.
+/// The allocation state of a device's units.
 #[derive(Debug, Default)]
 pub(super) struct Space {
     total: u32,
     /// Units that are kept from clients for rebuilds.
     pub(super) spare: usize,
-    /// The last one is taken first; low units go first.
+    /// Free units that have space. Allocated from the end, where the low units are.
     free: Vec<UnitId>,
-    /// Free too, but whether there is space for them is not known. The same order.
+    /// Free units that are not preallocated yet, in the same order.
     unbacked: Vec<UnitId>,
     thin: bool,
-    /// Units that were taken before they were backed: they are backed as soon as may be.
+    /// Units that were allocated before being preallocated. They are preallocated first.
     trusted: BTreeSet<UnitId>,
-    /// Units that were in use when the device was opened.
+    /// Units that were in use at open and are not known to be preallocated.
     old: BTreeSet<UnitId>,
-    /// Allocations for those until the owner looks again.
+    /// Preallocations left for `old` in the current second.
     old_batches: u32,
-    /// Being backed: the first, and how many.
+    /// The preallocation in flight: first unit and count.
     backing: Option<(UnitId, u32)>,
-    /// Those being backed are in use already.
+    /// The units in `backing` are already in use.
     in_use: bool,
-    /// The file system had no space, the last time it was asked.
+    /// The file system is full: preallocating a single unit failed, and none has succeeded since.
     refused: bool,
-    /// It is time to ask it again.
+    /// Preallocation should be retried despite `refused`.
     again: bool,
-    /// Units of the next allocation, at most.
+    /// Maximum units of the next preallocation.
     batch: u32,
     reserved: BTreeMap<PgId, BTreeSet<ChunkId>>,
     reserved_count: usize,
-    /// Units that promised blocks of further layers need (see `packed`).
+    /// Free units held for slot reservations of layers above 0 (see `packed`).
     pub(super) promised: usize,
     pub(super) quarantine: Vec<Quarantined>,
-    /// Whole units among them. Asked for at each turn of the data thread, so it is not counted then.
+    /// Number of whole units in `quarantine`. Cached because the data thread reads it in every loop iteration.
     pub(super) quarantined: usize,
     /// Units whose discard is running.
     pub(super) discarding: usize,
 }
 
-/// A unit that nobody references any more.
+/// A unit, or some of its slots, that was released and cannot be reused yet.
 #[derive(Clone, Debug)]
 pub(super) struct Quarantined {
     pub(super) freed: Freed,
-    /// Not free before this checkpoint is over.
+    /// The checkpoint round that must complete before reuse.
     pub(super) checkpoint: u64,
 }
 
 impl Space {
-    /// With these units in use; the duplicate if one is used twice.
+    /// Builds the allocator from the units in use. The error is a unit that is used twice or out of range.
     pub(super) fn new(total: u32, thin: bool, used: impl Iterator<Item = UnitId>) -> Result<Self, UnitId> {
         let mut taken = vec![false; total as usize];
         for unit in used {
@@ -89,18 +91,18 @@ impl Space {
         self.total
     }
 
-    /// Units that are neither used nor reserved, and for which there is space as far as is known.
+    /// Returns the number of units that are neither used nor reserved, and not known to lack file system space.
     pub(super) fn available(&self) -> usize {
         let hoped = if self.refused { 0 } else { self.unbacked.len() + self.coming() };
         (self.free.len() + hoped).saturating_sub(self.reserved_count + self.promised)
     }
 
-    /// Whether clients have at most `1 / divisor` of all units left. The spare units are not theirs.
+    /// Whether clients have at most `1 / divisor` of all units left, not counting spare units.
     pub(super) fn is_below(&self, divisor: usize) -> bool {
         self.available() <= self.spare + self.total as usize / divisor
     }
 
-    /// Free units that are being backed.
+    /// Returns the number of free units whose preallocation is in flight.
     fn coming(&self) -> usize {
         self.backing.filter(|_| !self.in_use).map_or(0, |(_, count)| count as usize)
     }
@@ -110,7 +112,7 @@ impl Space {
         if self.refused { self.unbacked.len() } else { 0 }
     }
 
-    /// What nobody references any more waits until this checkpoint is over.
+    /// Quarantines released units and slots until round `checkpoint` has completed.
     pub(super) fn quarantine(&mut self, freed: Vec<Freed>, checkpoint: u64) {
         self.quarantined += freed.iter().filter(|freed| freed.spots.is_none()).count();
         self.quarantine.extend(freed.into_iter().map(|freed| Quarantined { freed, checkpoint }));
@@ -120,7 +122,7 @@ impl Space {
         self.reserved_count
     }
 
-    /// Sets a unit aside for a chunk, if more than `keep` are left; once for each, however often it is asked.
+    /// Reserves a unit for a chunk if more than `keep` are available. Idempotent per chunk.
     pub(super) fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
         if self.reserved.get(&pg).is_some_and(|chunks| chunks.contains(&chunk)) {
             return true;
@@ -148,7 +150,7 @@ impl Space {
         self.reserved_count -= self.reserved.remove(&pg).map_or(0, |chunks| chunks.len());
     }
 
-    /// A unit for a chunk that has none: the reserved one, else any.
+    /// Allocates a unit for a chunk, consuming its reservation if it has one.
     pub(super) fn take(&mut self, pg: PgId, chunk: ChunkId) -> Option<UnitId> {
         if let Some(chunks) = self.reserved.get_mut(&pg)
             && chunks.remove(&chunk)
@@ -163,11 +165,12 @@ impl Space {
         self.free.pop().or_else(|| self.take_on_trust())
     }
 
-    /// More chunks at once than were backed ahead. The next allocation makes it good, or finds that there is no space.
+    /// Allocates a unit that is not preallocated yet, when demand outruns preallocation. The next preallocation covers
+    /// it or finds the file system full.
     fn take_on_trust(&mut self) -> Option<UnitId> {
         let unit = match (self.unbacked.pop(), &mut self.backing) {
             (Some(unit), _) => unit,
-            // What becomes of the one under way is not waited for.
+            // Take a unit from the preallocation in flight, without waiting for the result.
             (None, Some((first, count))) if !self.in_use && *count > 0 => {
                 *count -= 1;
                 UnitId(first.0 + *count)
@@ -178,13 +181,14 @@ impl Space {
         Some(unit)
     }
 
-    /// A unit to write a whole chunk to instead of over its old one. Optional work, so it leaves some for new chunks.
+    /// Allocates a unit so that a large write can bypass the journal. This is optional, so some units are left for new
+    /// chunks.
     pub(super) fn take_spare(&mut self) -> Option<UnitId> {
         let keep = (self.total as usize / 64).max(1);
         if self.available() <= keep { None } else { self.free.pop() }
     }
 
-    /// A unit is free. `discarded`: its space went back to the file system.
+    /// Frees a unit. `discarded` means that its space was returned to the file system.
     pub(super) fn give_back(&mut self, unit: UnitId, discarded: bool) {
         let unbacked = self.trusted.remove(&unit) | self.old.remove(&unit);
         if (discarded || unbacked) && self.thin {
@@ -195,7 +199,7 @@ impl Space {
         }
     }
 
-    /// Units to back now, if it is time: the first, and how many follow each other.
+    /// Returns the first unit and the count of the next preallocation, or `None` if none is due.
     pub(super) fn back_next(&mut self) -> Option<(UnitId, u32)> {
         let vain = self.refused && !self.again;
         if self.backing.is_some() || vain {
@@ -227,7 +231,7 @@ impl Space {
         self.backing
     }
 
-    /// What became of it. Returns whether the device has just found out that there is no space.
+    /// Records the result of the preallocation in flight. Returns `true` if the file system has just been found full.
     pub(super) fn backed(&mut self, done: bool) -> bool {
         let Some((first, count)) = self.backing.take() else { return false };
         let units = (first.0..first.0 + count).rev().map(UnitId);
@@ -253,8 +257,8 @@ impl Space {
         !std::mem::replace(&mut self.refused, true)
     }
 
-    /// What was set aside of units that there turned out to be no space for. Whoever counts on it is refused, which costs a group its
-    /// copy here; to write there would cost the device.
+    /// Cancels the reservations that exceed the preallocated units. A write that relied on one is refused, which costs
+    /// its PG this replica; writing without space would fail the whole device.
     fn give_up_hopes(&mut self) {
         while self.reserved_count > self.free.len() {
             let Some(mut group) = self.reserved.last_entry() else { return };
@@ -266,7 +270,7 @@ impl Space {
         }
     }
 
-    /// Each second: somebody else may have given space back, and some units of before are due.
+    /// Called each second: allows a retry, as the file system may have gained space, and renews the budget for `old`.
     pub(super) const fn ask_again(&mut self) {
         self.again = true;
         self.old_batches = OLD_BATCHES;
@@ -281,7 +285,7 @@ mod tests {
         ChunkId { index: pflex_proto::ids::ChunkIndex(index), ..ChunkId::default() }
     }
 
-    /// Backs what is due where there is room for so many units; whether it was news that there is none.
+    /// Runs all due preallocations with file system space for `room` units. Returns whether it was newly found full.
     fn back(space: &mut Space, mut room: u32) -> bool {
         let mut news = false;
         while let Some((_, count)) = space.back_next() {
@@ -374,7 +378,7 @@ mod tests {
         assert!(!back(&mut space, 5000));
         assert_eq!(space.old.len(), 2000 - (OLD_BATCHES * BATCH) as usize);
         assert_eq!(space.available(), 1000);
-        // One of them is let go: it may have no space.
+        // A freed unit that was in use at open may not be preallocated.
         space.give_back(UnitId(1999), false);
         assert!(space.unbacked.contains(&UnitId(1999)));
         space.ask_again();

@@ -1,8 +1,8 @@
-//! The superblock: which device this is, of which cluster, how it is divided, and how often it was opened.
+//! The superblock: a device's identity, cluster, layout and incarnation.
 //!
-//! Two copies, at the start of the front part and at the start of the data part. Both are rewritten, one synced after
-//! the other, whenever it changes; the sound one with the higher sequence counts, so a torn write loses nothing. Copies
-//! more than one step apart are of files that do not belong together.
+//! There are two copies, at the start of the front (journal) part and of the data part. A change rewrites and syncs one
+//! after the other. The valid copy with the higher sequence wins, so a torn write loses nothing. Sequences more than
+//! one apart indicate files that do not belong together.
 //!
 //! A copy is 4,096 bytes, little-endian, the first 104 of which are used:
 //! magic 8, format u32, crc u32 (CRC32C of all 4,096 with this field zero), own address u64, sequence u64, cluster 16,
@@ -18,19 +18,20 @@ use pflex_proto::{
 use super::error::OpenError;
 use crate::device::{self, ALIGNMENT, AlignedBuffer, Device, Label, Op};
 
-/// "pflexSDS".
+/// Starts every superblock copy.
 const MAGIC: [u8; 8] = *b"pflexSDS";
-/// Of devices without layers.
+/// Format of devices without layers.
 const FORMAT: u32 = 1;
-/// Of devices that may have layers above 0: builds that do not know them would read half of it.
+/// Format of devices that may have layers above 0. Makes older builds, which would read only layer 0, refuse the
+/// device.
 const LAYERED_FORMAT: u32 = 2;
 const CRC_AT: usize = 12;
 const UNIT: u64 = CHUNK_SIZE as u64;
 /// The smallest journal: a few of the largest groups.
 pub(super) const MIN_JOURNAL: u64 = 24 << 20;
 
-/// How a device is divided: `[copy 0 | journal ring] [copy 1 | unit 0 | unit 1 ...]`, each `[]` starting with 1 MiB of
-/// which the copy takes the first block. The first `[]` may be a file of its own.
+/// A device's layout: `[copy 0 | journal ring] [copy 1 | unit 0 | unit 1 ...]`. Each part starts with 1 MiB whose first
+/// block is the superblock copy. The first part may be a separate file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Geometry {
     /// Bytes of the ring.
@@ -40,11 +41,11 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// The journal of a device of `total` bytes unless the operator says otherwise: a 64th, 64 MiB to 1 GiB.
+    /// Returns the default journal size for a device of `total` bytes: a 64th, between 64 MiB and 1 GiB.
     ///
-    /// It holds back up to half of itself before blocks go to their places (`checkpoint`), so a larger one meets more
-    /// blocks of one chunk at a time and absorbs longer bursts. As much may be in memory, which is what bounds it; a
-    /// start reads all of it.
+    /// Up to half of the journal fills before a checkpoint writes blocks back, so a larger journal coalesces more
+    /// writes and absorbs longer bursts. The upper bound exists because those blocks are also in memory, and opening
+    /// reads the whole journal.
     pub const fn usual_journal(total: u64) -> u64 {
         const LEAST: u64 = 64 << 20;
         const MOST: u64 = 1 << 30;
@@ -58,7 +59,7 @@ impl Geometry {
         }
     }
 
-    /// For a device of `total` bytes.
+    /// Computes the layout of a device of `total` bytes.
     ///
     /// # Errors
     /// If that is too small for the journal and one unit.
@@ -88,35 +89,35 @@ impl Geometry {
         self.front_bytes() + UNIT + unit as u64 * UNIT
     }
 
-    /// What the device must have at least.
+    /// Returns the minimum device size for this layout.
     pub const fn total_bytes(&self) -> u64 {
         self.unit_offset(self.units)
     }
 }
 
-/// See the module.
+/// A device's identity, layout and incarnation, as stored in its superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
     /// Rises with every rewrite.
     pub sequence: u64,
     /// The cluster it belongs to.
     pub cluster: ClusterId,
-    /// This device as formatted.
+    /// Assigned when the device is formatted.
     pub uuid: DeviceUuid,
-    /// 0 until the MDM assigned one.
+    /// The device id; 0 until the MDM has assigned one.
     pub device: DeviceId,
     /// The server it was formatted for.
     pub sds: SdsId,
-    /// Shared with `sds_local.db` (S13).
+    /// The store's generation, which must match the device row in `sds_local.db` (S13).
     pub generation: u64,
     /// Raised at each open (S2).
     pub incarnation: Incarnation,
-    /// How it is divided.
+    /// The device's layout.
     pub geometry: Geometry,
-    /// It lost what it held (S13) and the MDM has not been told yet. Kept until it has: a crash in between must not
-    /// make the device look as if it still held what its membership promises.
+    /// The device was reinitialised (S13) and the MDM does not know yet. Persisted so that after a crash the device
+    /// does not appear to still hold the data of its PGs.
     pub emptied: bool,
-    /// It may have layers above 0. Stays true once it was.
+    /// The device may have layers above 0. Never reset.
     pub layered: bool,
 }
 
@@ -195,8 +196,8 @@ impl Superblock {
         Ok((superblock, own))
     }
 
-    /// Reads both copies and returns the one that counts. Where copy 1 stands, the files say if there are two, else
-    /// copy 0.
+    /// Reads both copies and returns the newest valid one. Copy 1 is at the start of the data file if there are two
+    /// files; otherwise copy 0 gives its offset.
     pub(super) fn read(device: &dyn Device) -> Result<Self, OpenError> {
         let (capacity, front_bytes) = (device.capacity(), device.split());
         if capacity < 2 * UNIT {
@@ -207,7 +208,7 @@ impl Superblock {
         let second_at = match (&first, front_bytes) {
             (_, Some(front)) => Some(front),
             (Ok(superblock), None) => Some(superblock.geometry.front_bytes()),
-            // Copy 0 is gone and nothing says where copy 1 is: look at each unit boundary, as journals are whole MiB.
+            // Copy 0 is damaged, so search for copy 1 at MiB boundaries: journal sizes are whole MiB.
             (Err(OpenError::Damaged { .. }), None) => Self::find_second(device, &first_block)?,
             (Err(_), None) => None,
         };
@@ -221,7 +222,7 @@ impl Superblock {
             (Ok(a), Ok(b)) if a.uuid != b.uuid => {
                 Err(OpenError::Damaged { reason: format!("the copies are of devices {} and {}", a.uuid, b.uuid) })
             }
-            // They are written one after the other, each before the next change.
+            // Both copies are written before the next change, so a crash leaves them at most one step apart.
             (Ok(a), Ok(b)) if a.sequence.abs_diff(b.sequence) > 1 => {
                 let (older, newer, superblock) =
                     if a.sequence < b.sequence { ("journal", "data", b) } else { ("data", "journal", a) };
@@ -244,7 +245,8 @@ impl Superblock {
         }
     }
 
-    /// Looks first where the damaged copy says: if only the label was changed, as by `wipefs`, its fields are still right.
+    /// Searches for copy 1, starting at the offset that the damaged copy 0 gives. If only the label was changed, as by
+    /// `wipefs`, that offset is still right.
     fn find_second(device: &dyn Device, damaged: &[u8]) -> Result<Option<u64>, OpenError> {
         const MAX_JOURNAL_UNITS: u64 = 4096;
         let units = device.capacity() / UNIT;
@@ -269,7 +271,8 @@ impl Superblock {
         Ok(())
     }
 
-    /// Writes what [`Self::write`] leaves out of a raw disk's label. Every open does, so that older and resized disks get theirs.
+    /// Writes the parts of a raw disk's label that [`Self::write`] does not. Runs at every open, so that older and
+    /// resized disks get a current label.
     pub(super) fn complete_label(&self, device: &dyn Device) -> Result<(), OpenError> {
         Ok(self.label(device).map_or(Ok(()), |label| label.write_rest(device))?)
     }

@@ -1,7 +1,8 @@
-//! Reading what a volume sees of a place: of each block the newest layer in its view that says something.
+//! Reads through a volume's view of a chunk stack: each block comes from the newest visible layer that has an entry for
+//! it.
 //!
-//! The blocks may lie in many units. Neighbours that lie side by side are one operation of the device, the others are read at the same
-//! time. Places without layers are read as ever.
+//! The blocks may be spread over many units. Physically contiguous blocks are read with one device operation, and the
+//! operations run concurrently. Chunk stacks without layers use the plain read path.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -26,11 +27,11 @@ use super::{
 use crate::device::{DeviceError, Done, Op, SMALL_READ_BYTES};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
-/// The most pieces of a small read that is tried without a thread: each costs a system call on the data thread.
+/// Maximum extents of a small read that is tried inline. Each costs a system call on the data thread.
 const INLINE_PIECES: usize = 4;
 
 impl Store {
-    /// Reads whole blocks of a place as a volume sees them, as they are after every change asked for before this call.
+    /// Reads whole blocks of a chunk stack through `view`, including all changes submitted before this call.
     pub fn read_through(&mut self, view: &View, place: ChunkId, range: BlockRange) -> Read {
         let Some(entry) = self.chunks.get(&place).filter(|entry| !is_plain(entry, view, place, range)) else {
             return self.read(place, range);
@@ -73,7 +74,7 @@ impl Store {
         Read::waiting(place, receiver)
     }
 
-    /// Which blocks of a range hold data that a volume sees, as [`Self::written`] says it.
+    /// Like [`Self::written`], for the blocks that have data in `view`.
     pub fn written_through(&self, view: &View, place: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
         let Some(entry) = self.chunks.get(&place).filter(|entry| !is_plain(entry, view, place, range)) else {
             return self.written(place, range);
@@ -89,12 +90,12 @@ impl Store {
     }
 }
 
-/// Whether layer 0 is all there is, and the volume sees all of it.
+/// Whether the chunk stack has only layer 0 and `view` shows all of `range` from it.
 fn is_plain(entry: &Chunk, view: &View, place: ChunkId, range: BlockRange) -> bool {
     entry.shown().layers.is_none() && view.blocks(LayerId(0), place.index) >= range.blocks().end
 }
 
-/// Where each block comes from, and of those on disk where that is.
+/// Returns the source of each block in `view`, and the slot of each block that is on disk.
 fn seen(entry: &Chunk, view: &View, place: ChunkId, range: BlockRange) -> (Vec<Source>, Vec<Option<Spot>>) {
     let shown = entry.shown();
     let mut sources = entry.sources(range);
@@ -122,10 +123,10 @@ fn seen(entry: &Chunk, view: &View, place: ChunkId, range: BlockRange) -> (Vec<S
     (sources, spots)
 }
 
-/// Blocks that follow each other in the range and on the device.
+/// An extent: blocks that are contiguous both in the requested range and on the device.
 #[derive(Clone, Copy)]
 struct Piece {
-    /// In the range.
+    /// Index of the first block, relative to the requested range.
     first: usize,
     count: usize,
     spot: Spot,
@@ -149,7 +150,7 @@ fn pieces(spots: &[Option<Spot>]) -> Vec<Piece> {
     pieces
 }
 
-/// What is left to do when the device has answered.
+/// The state needed to verify and assemble a read once the disk IO completes.
 struct Job {
     place: ChunkId,
     range: BlockRange,
@@ -158,7 +159,7 @@ struct Job {
 }
 
 impl Job {
-    /// With the pieces that came from disk, each with its first block's place in the range.
+    /// Verifies and assembles the extents read from disk, each given with the index of its first block in the range.
     fn finish(self, mut buffers: Vec<(usize, BytesMut)>) -> Result<ReadData, ReadError> {
         for (first, buffer) in &buffers {
             for (index, block) in (*first..).zip(buffer.chunks_exact(BLOCK)) {
@@ -193,7 +194,7 @@ struct Gathered {
 }
 
 impl Gathered {
-    /// Takes a piece; none once the read is answered.
+    /// Adds the result of one extent's read. Returns `None` once the whole read has completed or failed.
     fn add(mut self, first: usize, outcome: Result<Done, DeviceError>) -> Option<Self> {
         let chunk = self.job.place;
         match outcome {

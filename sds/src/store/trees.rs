@@ -1,9 +1,9 @@
-//! The trees with layers that this device has acted in, each with its volumes (L13). A restored MDM learns from them what
-//! became of snapshots after its backup.
+//! Persists the volume trees with layers that this device has acted on, each with its volumes (L13). A restored MDM
+//! learns from them how snapshots changed after its backup.
 //!
-//! Row in the table of notes, so that the database needs no new column family: the key is the tree's id, big-endian; the
-//! value is a format byte and a `pflex.v1.KnownTree`. A build without layers takes such a row for a note of an unknown
-//! format, and refuses the device.
+//! The rows are in the `Notes` table, so that the database needs no new column family. The key is the tree's id,
+//! big-endian; the value is a format byte and a `pflex.v1.KnownTree`. A build without layers reads such a row as a
+//! progress record of an unknown format, and refuses the device.
 
 use pflex_proto::{
     ids::{DeviceUuid, VtreeId},

@@ -1,4 +1,4 @@
-//! The nouns of the store's interface: plain data, nothing here decides.
+//! Plain data types of the store's interface.
 
 use bytes::Bytes;
 use pflex_proto::{
@@ -8,11 +8,11 @@ use pflex_proto::{
 
 use super::blocks::zero_crc;
 
-/// The place of a change in the order of changes of this store.
+/// Identifies a change by its position in this store's submission order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Ticket(pub u64);
 
-/// Every change of `pg` up to `through` is durable, those between two tickets of other groups aside.
+/// Reports that every change of `pg` up to `through` is durable. Implies nothing about tickets of other PGs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Durable {
     /// The placement group.
@@ -21,16 +21,16 @@ pub struct Durable {
     pub through: Ticket,
 }
 
-/// Which journal reserve a change may use (S24): a full client share leaves room for other copies' traffic.
+/// The queue and journal reserve that a change uses (S24). When the client share is full, replication still has space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
-    /// Ordered here, for a client.
+    /// A client's write, ordered by this device as the primary.
     Client,
-    /// Ordered elsewhere: replication and resync.
+    /// Replication, resync and the store's own maintenance.
     Replication,
 }
 
-/// Neighbouring whole blocks of a chunk.
+/// A contiguous range of whole blocks in a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockRange {
     first: u16,
@@ -41,7 +41,7 @@ impl BlockRange {
     /// All blocks of a chunk.
     pub const WHOLE: Self = Self { first: 0, count: BLOCKS_PER_CHUNK as u16 };
 
-    /// None unless it holds at least one block and ends inside the chunk.
+    /// Returns `None` if the range is empty or extends beyond the chunk.
     pub const fn new(first: u16, count: u16) -> Option<Self> {
         if count == 0 || first as u32 + count as u32 > BLOCKS_PER_CHUNK {
             return None;
@@ -49,7 +49,7 @@ impl BlockRange {
         Some(Self { first, count })
     }
 
-    /// From bytes of the chunk; none unless they are whole blocks inside it.
+    /// Converts a byte range. Returns `None` unless it consists of whole blocks inside the chunk.
     pub const fn from_bytes(offset: u32, length: u32) -> Option<Self> {
         if !offset.is_multiple_of(BLOCK_SIZE) || !length.is_multiple_of(BLOCK_SIZE) {
             return None;
@@ -61,7 +61,8 @@ impl BlockRange {
         Self::new(first as u16, count as u16)
     }
 
-    /// The smallest range that holds these bytes, for read-modify-write (S15); none if they leave the chunk.
+    /// Returns the smallest block range that covers these bytes, for read-modify-write (S15), or `None` if they exceed
+    /// the chunk.
     pub const fn around(offset: u32, length: u32) -> Option<Self> {
         let Some(end) = offset.checked_add(length) else { return None };
         let start = offset - offset % BLOCK_SIZE;
@@ -73,7 +74,7 @@ impl BlockRange {
         self.first
     }
 
-    /// How many blocks.
+    /// The number of blocks.
     pub const fn count(self) -> u16 {
         self.count
     }
@@ -83,7 +84,7 @@ impl BlockRange {
         self.first..self.first + self.count
     }
 
-    /// How many bytes.
+    /// The length in bytes.
     pub const fn bytes(self) -> usize {
         self.count as usize * BLOCK_SIZE as usize
     }
@@ -94,30 +95,30 @@ impl BlockRange {
     }
 }
 
-/// Neighbouring blocks and what they hold from now on.
+/// Contiguous blocks and their new content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Run {
-    /// Which blocks.
+    /// The blocks to change.
     pub blocks: BlockRange,
-    /// Their bytes; none means zeros.
+    /// Their data; `None` means zeros.
     pub data: Option<Bytes>,
     /// CRC32C of each block of `data`; empty for zeros.
     pub checksums: Vec<u32>,
 }
 
 impl Run {
-    /// Blocks that become zeros: TRIM and WRITE_ZEROES (S13).
+    /// Creates a run of zeros, for TRIM and WRITE_ZEROES (S13).
     pub const fn zeros(blocks: BlockRange) -> Self {
         Self { blocks, data: None, checksums: Vec::new() }
     }
 
-    /// Blocks with these bytes, whose checksums are computed here.
+    /// Creates a run with data and computes its checksums.
     pub fn data(blocks: BlockRange, data: Bytes) -> Self {
         let checksums = data.chunks(BLOCK_SIZE as usize).map(crc32c::crc32c).collect();
         Self { blocks, data: Some(data), checksums }
     }
 
-    /// Whether lengths agree; the store refuses others.
+    /// Whether the lengths of data and checksums match the block count. The store refuses other runs.
     pub(crate) fn is_sound(&self) -> bool {
         match &self.data {
             None => self.checksums.is_empty(),
@@ -126,18 +127,19 @@ impl Run {
     }
 }
 
-/// What neighbouring blocks have in a layer above 0 from now on.
+/// Contiguous blocks of one layer and their new content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerRun {
-    /// Which layer.
+    /// The layer to change.
     pub layer: LayerId,
-    /// Which blocks, and their bytes if there are any.
+    /// The blocks, and their data if any.
     pub run: Run,
-    /// Of blocks without bytes: they are zeros, and hide what lower layers have. Else this layer says nothing about them.
+    /// For a run without data: `true` records zero markers, which hide lower layers; `false` unmaps the blocks from
+    /// this layer.
     pub hides: bool,
 }
 
-/// Whose operation ids these are: ids are unique per (SDC, volume) (S7).
+/// The scope of operation ids, which are unique per (SDC, volume) (S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Client {
     /// The client host.
@@ -146,12 +148,12 @@ pub struct Client {
     pub volume: VolumeId,
 }
 
-/// That an operation was executed, by which write (S7).
+/// Records which write executed a client operation, so that retries are detected (S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Operation {
-    /// Whose.
+    /// The client that issued the operation.
     pub client: Client,
-    /// Which.
+    /// The operation's id.
     pub id: OperationId,
     /// The write that executed it.
     pub version: Version,
@@ -159,7 +161,7 @@ pub struct Operation {
     pub chunk: ChunkId,
 }
 
-/// A placement group's operation ids, whole.
+/// A copy of a PG's operation table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OperationSnapshot {
     /// Executed and not yet below their client's low-water mark.
@@ -168,67 +170,67 @@ pub struct OperationSnapshot {
     pub low_waters: Vec<(Client, OperationId)>,
 }
 
-/// Who caused a write (S7).
+/// The client operation that caused a write (S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Origin {
     /// The client.
     pub client: Client,
-    /// The same on every resend.
+    /// The operation's id, which is the same on every resend.
     pub operation: OperationId,
-    /// The client will never resend an operation below this one; their records go.
+    /// The client will never resend an operation below this id, so their entries are dropped.
     pub low_water: OperationId,
 }
 
-/// A write with its place in the order.
+/// A write to which the primary has assigned a version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OrderedWrite {
     /// The placement group.
     pub pg: PgId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// It becomes the chunk's version; newer than the present one.
+    /// The chunk's new version; must be higher than the current one.
     pub version: Version,
     /// What changes, in whole blocks.
     pub run: Run,
-    /// Whose operation.
+    /// The client operation that caused the write.
     pub origin: Origin,
-    /// Persisted along with it: nothing at or below differs between in-sync copies (S1).
+    /// Persisted with the write. In-sync replicas are identical up to this sequence (S1).
     pub watermark: Sequence,
-    /// Persisted along with it (S14).
+    /// The watermark's volatility id, persisted with the write (S14).
     pub volatility: VolatilityId,
     /// Which journal reserve it may use.
     pub lane: Lane,
 }
 
-/// Makes a chunk of an in-sync copy equal to the primary's in one atomic step (S1).
+/// Makes a chunk of an in-sync replica equal to the primary's in one atomic step (S1).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fix {
     /// The placement group.
     pub pg: PgId,
     /// The chunk; created when missing.
     pub chunk: ChunkId,
-    /// The primary's version, which may be the lower one; none removes the chunk.
+    /// The primary's version, which may be lower than the local one. `None` removes the chunk.
     pub version: Option<Version>,
     /// The blocks that differ, in rising order.
     pub runs: Vec<Run>,
-    /// All operations of this chunk; they replace those that are here.
+    /// All operation ids of this chunk; they replace the local ones.
     pub operations: Vec<Operation>,
 }
 
-/// What a placement group's copy here has of a chunk.
+/// The state of a chunk in the local replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum ChunkState {
     /// There is no such chunk.
     #[default]
     Absent,
-    /// It is being filled: it equals nothing (S10).
+    /// The chunk is being resynced and matches no version (S10).
     Unsynced,
-    /// It is as the write of this version left it.
+    /// The chunk is synced and has this version.
     At(Version),
 }
 
 impl ChunkState {
-    /// None if it is at none.
+    /// Returns `None` for an absent or unsynced chunk.
     pub(super) const fn version(self) -> Option<Version> {
         match self {
             Self::Absent | Self::Unsynced => None,
@@ -242,7 +244,7 @@ impl ChunkState {
 pub struct ChunkEntry {
     /// The chunk.
     pub chunk: ChunkId,
-    /// Its version; none is *unsynced*, which equals nothing (S10).
+    /// The chunk's version. `None` means *unsynced*, which matches no version (S10).
     pub version: Option<Version>,
 }
 
@@ -253,20 +255,20 @@ pub struct ReadData {
     pub data: Bytes,
     /// CRC32C of each block, that of zeros for holes.
     pub checksums: Vec<u32>,
-    /// The chunk's version when the read was asked for; none: unsynced or no such chunk.
+    /// The chunk's version when the read was issued, or `None` if it is unsynced or absent.
     pub version: Option<Version>,
 }
 
 /// All checksums of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Checksums {
-    /// None: unsynced.
+    /// The chunk's version, or `None` if it is unsynced.
     pub version: Option<Version>,
     /// CRC32C of each of the chunk's blocks, that of zeros for holes.
     pub blocks: Vec<u32>,
 }
 
-/// What was found of a placement group when the device was opened.
+/// A PG's stored state, as reported when the device is opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PgReport {
     /// The placement group.
@@ -281,11 +283,12 @@ pub struct PgReport {
     pub operations: OperationSnapshot,
     /// Chunks known, tombstones included.
     pub chunks: u64,
-    /// Of them unsynced.
+    /// How many of those chunks are unsynced.
     pub unsynced: u64,
 }
 
-/// Merges bytes into a block for read-modify-write (S15) and returns it with its checksum; none if they do not fit.
+/// Overlays `bytes` on `old` for read-modify-write (S15). Returns the new blocks and their checksums, or `None` if
+/// `bytes` does not fit.
 pub fn patch_blocks(old: &[u8], offset: usize, bytes: &[u8]) -> Option<(Bytes, Vec<u32>)> {
     let mut new = old.to_vec();
     new.get_mut(offset..offset.checked_add(bytes.len())?)?.copy_from_slice(bytes);

@@ -1,4 +1,4 @@
-//! Rows in memory, for simulation: a crash test decides whether a batch that was on its way made it.
+//! An in-memory metadata store for simulation. A crash test decides which batches in flight survive.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,7 @@ use pflex_proto::ids::DeviceUuid;
 use super::{Batch, Committed, MetaStore, Rows, Table};
 use crate::store::error::MetaError;
 
-/// See the module.
+/// A `MetaStore` in memory, with optional manual commits.
 #[derive(Default)]
 pub struct MemoryMeta {
     state: Mutex<State>,
@@ -24,17 +24,17 @@ struct State {
 }
 
 impl MemoryMeta {
-    /// Empty.
+    /// Creates an empty store.
     pub fn new() -> Arc<Self> {
         Arc::default()
     }
 
-    /// Whether batches wait for [`Self::step`].
+    /// Sets whether batches are queued until [`Self::step`] instead of committing at once.
     pub fn set_manual(&self, manual: bool) {
         self.state().manual = manual;
     }
 
-    /// Batches that wait.
+    /// Returns the number of queued batches.
     pub fn queued(&self) -> usize {
         self.state().queue.len()
     }
@@ -52,14 +52,15 @@ impl MemoryMeta {
         true
     }
 
-    /// What is left after a crash: the first `survive` waiting batches made it.
+    /// Simulates a crash: returns a copy in which the first `survive` queued batches are committed, and discards the
+    /// queue.
     pub fn crash(&self, survive: usize) -> Arc<Self> {
         let left = self.after_power_cut(survive);
         self.state().queue.clear();
         left
     }
 
-    /// What would be left if power failed now and the first `survive` waiting batches had made it. This one goes on.
+    /// Returns the state after a power loss that the first `survive` queued batches survive. `self` is unchanged.
     pub fn after_power_cut(&self, survive: usize) -> Arc<Self> {
         let state = self.state();
         let mut left = State { rows: state.rows.clone(), ..State::default() };

@@ -9,7 +9,7 @@ use pflex_proto::ids::DeviceUuid;
 pub use self::{memory::MemoryMeta, rocks::LocalDb};
 use super::error::MetaError;
 
-/// A table; each device's rows are apart.
+/// A metadata table. Each device has its own key space in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Table {
     /// One row for each device: generation and journal tail.
@@ -20,41 +20,42 @@ pub enum Table {
     Chunks,
     /// One row for each placement group: its newest configuration (S19).
     Configs,
-    /// One row for each device: how far its journal and this database were. And one for each tree with layers (L13).
+    /// One progress record for each device (see `note`), and one row for each volume tree with layers (L13).
     Notes,
 }
 
 impl Table {
-    /// All of them.
+    /// All tables.
     pub const ALL: [Self; 5] = [Self::Devices, Self::Pgs, Self::Chunks, Self::Configs, Self::Notes];
 
-    /// Its column family.
+    /// Returns the name of the table's column family.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Devices => "devices",
             Self::Pgs => "pgs",
             Self::Chunks => "chunks",
             Self::Configs => "configs",
-            // Every database has this one, and earlier releases open it and look at nothing in it.
+            // Every RocksDB database has this column family, so earlier releases can open the database and ignore these
+            // rows.
             Self::Notes => "default",
         }
     }
 }
 
-/// Rows to set (or remove, where the value is none), all or nothing.
+/// An atomic set of row updates. A value of `None` deletes the row.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// Table, key without the device, value.
+    /// Table, key without the device prefix, and value.
     pub rows: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
 }
 
-/// Keys without the device, and values.
+/// Keys without the device prefix, and their values.
 pub type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Called once, on any thread, when a batch is durable or failed.
 pub type Committed = Box<dyn FnOnce(Result<(), MetaError>) + Send>;
 
-/// See the module.
+/// Durable storage for the metadata rows of devices.
 pub trait MetaStore: Send + Sync + 'static {
     /// All rows of a table of a device, in key order.
     ///

@@ -1,9 +1,8 @@
-//! `sds_local.db`: the SDS's own RocksDB. Shared by the devices of one process, and by whoever else in the SDS needs
-//! rows (verified tokens, health log): those name their column families at open.
+//! `sds_local.db`: the SDS's local RocksDB, shared by the devices of one process. Other parts of the SDS that need rows
+//! can name extra column families at open.
 //!
-//! Batches are written with the WAL synced, by one thread, so that the data thread never waits for a disk. They commit
-//! in the order of submission. What was synced and is missing at the next open is noticed ([`Mark`]): the database is refused
-//! then, and left as it is.
+//! One thread writes all batches with the WAL synced, so that the data thread never waits for a disk. Batches commit in
+//! submission order. If synced data is missing at the next open ([`Mark`]), the database is refused and left untouched.
 
 use std::{
     path::Path,
@@ -18,26 +17,27 @@ use rocksdb::{DB, DBRecoveryMode, IteratorMode, Options, WriteBatch, WriteOption
 use super::{Batch, Committed, MetaStore, Rows, Table};
 use crate::store::error::MetaError;
 
-/// Batches that may wait: each device has one checkpoint at a time.
+/// Capacity of the commit queue. Each device runs only one checkpoint at a time.
 const QUEUE_BATCHES: usize = 256;
 /// Rows are rewritten by each checkpoint: a small buffer, compacted away, is enough.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 
 type Job = (DeviceUuid, Batch, Committed);
 
-/// See the module.
+/// The RocksDB implementation of `MetaStore`.
 pub struct LocalDb {
     db: Arc<DB>,
-    /// None only while it is dropped.
+    /// `None` only during `drop`.
     queue: Option<mpsc::SyncSender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl LocalDb {
-    /// Opens or makes it, with the device tables and `extra` column families.
+    /// Opens or creates the database, with the device tables and the `extra` column families.
     ///
     /// # Errors
-    /// When RocksDB cannot open it, for instance because another process has, or when something is missing.
+    /// When RocksDB cannot open it, for instance because another process holds its lock, or when synced data is
+    /// missing.
     pub fn open(path: &Path, extra: &[&str]) -> Result<Arc<Self>, MetaError> {
         let mut options = Options::default();
         options.create_if_missing(true);
@@ -46,7 +46,7 @@ impl LocalDb {
         // Some builds of 0.1.0 have no LZ4, which is the default, and must be able to read this.
         options.set_compression_type(rocksdb::DBCompressionType::None);
         options.set_keep_log_file_num(4);
-        // An unsynced tail may be torn; whether anything else is missing the mark tells.
+        // An unsynced tail may be torn. The sync mark detects whether synced data is missing too.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         // In a recycled file old records follow the tail and could be taken for new ones.
         options.set_recycle_log_file_num(0);
@@ -124,7 +124,8 @@ fn write(db: &DB, mark: &Mark, device: DeviceUuid, batch: Batch) -> Result<(), M
     }
     let mut options = WriteOptions::default();
     options.set_sync(true);
-    // Each row takes a number. Others may write at the same time: then it is a higher one that was synced.
+    // Each row takes one sequence number. With concurrent writers the synced sequence is higher, so this is a safe
+    // lower bound.
     let sequence = db.latest_sequence_number() + writes.len() as u64;
     db.write_opt(writes, &options).map_err(failed)?;
     mark.advance(sequence).map_err(|error| MetaError { message: format!("cannot note how far it was synced: {error}") })

@@ -1,4 +1,5 @@
-//! The store's free space is true under snapshots: holes in packed units count, and only space refuses a write.
+//! Reported free space is accurate with snapshots: holes in packed units count, and only a lack of space refuses a
+//! write.
 
 use pflex_proto::tree::Tree;
 use rand::{RngExt, SeedableRng};
@@ -8,7 +9,7 @@ use super::*;
 
 const MIB: u64 = CHUNK_SIZE as u64;
 
-/// A store that is written as the data thread does it: a write reserves its space first and leaves the spare units alone.
+/// Writes to a store as the data thread does: each write first reserves space and leaves the spare units alone.
 struct Writer {
     store: Store,
     spare: usize,
@@ -96,7 +97,7 @@ fn free_space_after_rotating_snapshots_is_what_new_chunks_can_take() {
         let mut random = ChaCha8Rng::seed_from_u64(1);
         let mut tree = Tree::new();
         let mut head = tree.grow(LayerId(0)).unwrap();
-        // Every other block of these places is overwritten later, which leaves holes too short for a large run.
+        // Every other block of these chunk stacks is overwritten later, which leaves holes too short for a large run.
         (0..20).for_each(|index| assert!(writer.write(index, head, 0, WHOLE)));
         for index in 0..20 {
             head = writer.rotate(&mut tree, head);

@@ -1,8 +1,9 @@
-//! Random work on a device that completes in any order, crashes at any point, and a model that says what may be left:
-//! every chunk stands where some prefix of its changes put it, with exactly their operation ids, and no shorter a prefix
-//! than was reported durable. Data, versions and ids are compared; every read in between too.
+//! Crash simulation: a random workload on a device that completes IO in any order and loses power at any point. A model
+//! checks that each recovered chunk matches a prefix of its changes, with exactly their operation ids, and that the
+//! prefix includes everything reported durable. Data, versions and ids are compared, and so is every read in between.
 //!
-//! `STORE_SEED` runs one seed, `STORE_SEEDS` so many. The checker is shown to fail on planted bugs and lying disks.
+//! `STORE_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The checker is shown to catch planted bugs and
+//! disks that acknowledge writes without persisting them.
 
 use std::{collections::BTreeMap, panic};
 
@@ -35,7 +36,7 @@ impl Image {
     }
 }
 
-/// As a version list has it.
+/// Returns a chunk's state as the store's public interface reports it.
 fn state_of(store: &Store, chunk: ChunkId) -> ChunkState {
     match store.chunk(chunk).map(|entry| entry.version) {
         None => ChunkState::Absent,
@@ -67,9 +68,9 @@ pub(super) struct World {
     lie: Option<Lie>,
     refused: u64,
     pub(super) checkpoints: u64,
-    /// Placement groups; they double now and then.
+    /// The PG count, which grows in occasional splits.
     groups: u32,
-    /// Power fails while they do.
+    /// Power is to fail in the middle of a PG split.
     cut_short: bool,
     sorted: u64,
 }
@@ -118,7 +119,7 @@ impl World {
     fn live(&mut self) {
         let kinds = [None, Some(OpKind::WriteDurable), Some(OpKind::Write), Some(OpKind::Sync), Some(OpKind::Read)];
         self.device.set_slow(*kinds.choose(&mut self.random).unwrap());
-        // Half of the lives end while a checkpoint's commit is on its way: the narrowest window there is.
+        // Half of the incarnations crash while a checkpoint's commit is in flight, which is the narrowest window.
         let hunts = self.random.random::<bool>();
         for step in 0..2 * STEPS {
             if step >= STEPS && (!hunts || self.store.checkpoint.is_committing()) {
@@ -140,7 +141,7 @@ impl World {
         }
     }
 
-    /// One thing happens.
+    /// Performs one random action.
     pub(super) fn act(&mut self) {
         match self.random.random_range(0..100) {
             0..35 if self.store.stats().pending_changes < 40 => self.change(),
@@ -153,7 +154,7 @@ impl World {
         }
     }
 
-    /// The groups double, once or twice at once. Some lives end meanwhile.
+    /// Splits the PGs by a factor of 2 or 4, sometimes losing power midway.
     fn double(&mut self) {
         let into = Sorting { pool: PoolId(1), pg_count: self.groups << self.random.random_range(1..=2) };
         let cut = self.random.random_ratio(1, 3).then(|| self.random.random_range(0..60));
@@ -166,7 +167,7 @@ impl World {
                 for durable in durable.unwrap() {
                     self.durable.insert(durable.pg, durable.through);
                 }
-                // What was asked for is durable, whatever group it is in now.
+                // All submitted changes are durable, whichever PG they belong to after the split.
                 let all = self.durable.values().max().copied().unwrap_or_default();
                 self.durable = (0..into.pg_count).map(|index| (pg(index), all)).collect();
                 let pgs: Vec<_> = self.store.chunks.iter().map(|(id, chunk)| (*id, chunk.pg)).collect();
@@ -181,7 +182,7 @@ impl World {
                 self.cut_short = true;
                 return;
             }
-            // Unevenly: a batch of rows may be on its way for long.
+            // Step the metadata store less often, so that a batch may stay in flight for long.
             device.step(random);
             if random.random_ratio(1, 4) {
                 meta.step();
@@ -190,7 +191,7 @@ impl World {
         panic!("the doubling hangs");
     }
 
-    /// A quiet moment: everything completes, and nothing may hang.
+    /// Completes all outstanding IO, and panics if the store hangs.
     fn drain(&mut self) {
         for _ in 0..20_000 {
             let (stepped, committed) = (self.device.step(&mut self.random), self.meta.step());
@@ -230,7 +231,7 @@ impl World {
 
     fn any_range(&mut self) -> BlockRange {
         let count = *[1, 1, 2, 8, 16, 40, 255, 256, 256].choose(&mut self.random).unwrap();
-        // Few different places, so that changes meet.
+        // Use few distinct offsets, so that changes overlap.
         let first = self.random.random_range(0..=(256 - count) / 8) * 8;
         range(first.min(256 - count), count)
     }
@@ -359,7 +360,7 @@ impl World {
         (store, kept)
     }
 
-    /// Power fails at this very point; the model learns where each chunk was left.
+    /// Simulates a power loss, recovers, and resets the model to each chunk's recovered state.
     fn crash(&mut self) {
         self.checkpoints += self.store.stats().checkpoints;
         self.reads.clear();
@@ -428,7 +429,7 @@ fn a_crash_at_any_point_loses_nothing_that_was_reported_durable() {
     }
 }
 
-/// Every lie of a disk and every planted bug must be noticed by some seed.
+/// Asserts that some seed detects each kind of false disk acknowledgement and each planted bug.
 pub(super) fn all_are_noticed<T>(seeds: u64, bugs: &[Bug], run: impl Fn(u64, Option<Lie>) -> T + panic::RefUnwindSafe) {
     let is_noticed = |lie| {
         let hook = panic::take_hook();

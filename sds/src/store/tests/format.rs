@@ -1,5 +1,5 @@
-//! What devices without layers have on disk stays as the first release wrote it, byte for byte: so each build opens what the other
-//! wrote. The sums were taken with commit c8eaa07.
+//! The on-disk format of devices without layers stays byte-identical to the first release, so that old and new builds
+//! can open each other's devices. The checksums were taken at commit c8eaa07.
 
 use super::*;
 use crate::device;

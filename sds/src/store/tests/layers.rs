@@ -1,7 +1,8 @@
-//! Places with layers: random volumes, snapshots and clones that come and go, merging by the way, and power that fails at any point.
-//! The model never merges: what a volume must show follows from the tree and from what was written to each layer.
+//! Simulates chunk stacks with layers: random creation and deletion of snapshots and clones, concurrent merges, and
+//! power loss at any point. The model never merges: a volume's content follows from the tree and the writes to each
+//! layer.
 //!
-//! `STORE_SEED` runs one seed, `STORE_SEEDS` so many.
+//! `STORE_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,12 +34,12 @@ struct Volume {
     frozen: bool,
 }
 
-/// What was written to each layer of a place, and the place's version; none: unsynced.
+/// Model of a chunk stack: its state and what was written to each layer.
 #[derive(Clone)]
 struct Image {
     state: ChunkState,
     layers: BTreeMap<LayerId, BTreeMap<u16, u32>>,
-    /// Nothing was written to it but what it was filled with, so no zeros went unnoted for want of data below.
+    /// The stack has only had resync writes, so no zero marker was omitted for lack of data below it.
     is_new: bool,
 }
 
@@ -73,7 +74,7 @@ pub(super) struct World {
     lie: Option<Lie>,
     refused: u64,
     merged: u64,
-    /// How far a sweep is that empties units.
+    /// Cursor of the compaction sweep.
     compacted: Option<ChunkId>,
 }
 
@@ -85,7 +86,7 @@ fn read_through(store: &mut Store, view: &View, place: ChunkId) -> Vec<u32> {
     }
 }
 
-/// Every position of the data area is in use once, or free once.
+/// Asserts that every block of the data area is accounted for exactly once, as used or free.
 fn nothing_is_lost(store: &Store) {
     let stats = store.stats();
     let homes = store.chunks.values().filter(|chunk| chunk.stable.unit.is_some()).count();
@@ -123,7 +124,7 @@ impl World {
     }
 
     fn let_loose(&mut self) {
-        // As the first change of a layer would, which waits for it.
+        // The first change above layer 0 would do this, and would block on a device in manual mode.
         self.store.allow_layers().unwrap();
         self.device.set_manual(true);
         self.meta.set_manual(true);
@@ -170,7 +171,7 @@ impl World {
                 self.tree.shrink(head, ByteOffset(blocks * u64::from(BLOCK_SIZE))).unwrap();
                 self.volumes[which].head = head;
             }
-            // One that can be written stays.
+            // Always keep one writable volume.
             _ if self.volumes.iter().any(|other| !other.frozen && other.head != head) => {
                 self.volumes.swap_remove(which);
             }
@@ -197,7 +198,7 @@ impl World {
         let mut layer = writable.choose(&mut self.random).unwrap().head;
         let mut image = self.places[&place].last().unwrap().1.clone();
         if image.state == ChunkState::Unsynced && image.is_new {
-            // What is being filled gets closed layers, too, in any order.
+            // A resync also writes closed layers, in any order.
             layer = self.volumes.choose(&mut self.random).unwrap().head;
         }
         let (run, tag) = self.any_run();
@@ -244,7 +245,7 @@ impl World {
         self.note(place, image, result);
     }
 
-    /// Others ask meanwhile, and get nothing of what was promised.
+    /// Reserves slots while another PG competes for space, which must not take the reserved slots.
     fn reserve(&mut self, blocks: usize) -> bool {
         let promised = self.store.reserve_blocks(pg(0), blocks, 0);
         let others = self.store.reserve_blocks(pg(1), 300, 0);
@@ -307,7 +308,8 @@ impl World {
         panic!("it hangs: {:?}", self.store.stats());
     }
 
-    /// Opens what a power cut left. Each place stands where some prefix of its changes put it, for all volumes alike; returns which.
+    /// Opens the store after a power loss. Each chunk stack must match one prefix of its changes in all volumes;
+    /// returns the index of each prefix.
     fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<usize>) {
         let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).expect("it opens");
         nothing_is_lost(&store);
@@ -340,7 +342,7 @@ impl World {
         self.let_loose();
     }
 
-    /// All snapshots and clones go, then the last volume: all space is back.
+    /// Deletes all snapshots and clones, then the last volume, and checks that all space is free again.
     fn end(mut self) -> [u64; 2] {
         self.store.release_blocks(pg(1), None);
         let kept = *self.volumes.iter().find(|volume| !volume.frozen).unwrap();
@@ -349,7 +351,7 @@ impl World {
             self.settle_tree();
             self.drain();
             for place in self.places.keys() {
-                // What is being filled is not merged.
+                // Unsynced chunk stacks are not merged, so finish their resync.
                 if state_of(&self.store, *place) == ChunkState::Unsynced {
                     self.store.set_version(pg(0), *place, Some(version(self.sequence + 1))).unwrap();
                 }
@@ -408,7 +410,7 @@ fn simulate(seed: u64, lie: Option<Lie>) -> [u64; 2] {
         let kinds = [None, Some(OpKind::WriteDurable), Some(OpKind::Write), Some(OpKind::Sync), Some(OpKind::Read)];
         world.device.set_slow(*kinds.choose(&mut world.random).unwrap());
         for step in 0..500 {
-            // Half of the lives end while a checkpoint's commit is on its way.
+            // Crash while a checkpoint's commit is in flight, if one occurs late enough.
             if step > 300 && world.store.checkpoint.is_committing() {
                 break;
             }
@@ -517,7 +519,7 @@ fn trimming_again_and_again_leaves_no_notes_where_nothing_is() {
     assert_eq!(read_through(&mut store, &tree.view(LayerId(0)), chunk(0))[..10], [1, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
 }
 
-/// Whether the spot of a trimmed block is free while somebody still reads it.
+/// Returns whether the slot of a trimmed block is freed while a read of it is in flight.
 fn is_free_under_a_reader() -> bool {
     let (device, meta) = formatted(4);
     let (mut store, _) = Store::open(device.clone(), meta, CONFIG).unwrap();
@@ -555,7 +557,7 @@ fn a_spot_is_not_used_again_while_somebody_reads_it() {
     assert!(noticed);
 }
 
-/// What a volume sees of a block that it trimmed, on a copy that was filled from above.
+/// Returns what a volume reads from a block that it trimmed, on a replica that was resynced top layer first.
 fn filled_from_above() -> u32 {
     let (device, meta) = formatted(4);
     let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();

@@ -1,5 +1,5 @@
-//! `sds_local.db` itself, after a power cut: it opens with every batch that was committed, whatever became of one that was
-//! under way; and if a committed one is gone, it is refused and left as it is.
+//! `sds_local.db` after a power loss: it opens with every committed batch, whatever happened to a batch in flight. If a
+//! committed batch is missing, the database is refused and left untouched.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -24,13 +24,13 @@ fn logs(database: &Path) -> Logs {
 }
 
 fn value(number: u64, random: &mut impl Rng) -> Vec<u8> {
-    // Now and then one that does not fit into a block of the log.
+    // Some values are larger than a WAL block.
     let length = if random.random_ratio(1, 4) { 40_000 } else { random.random_range(8..600) };
     number.to_le_bytes().iter().copied().cycle().take(length).collect()
 }
 
-/// Commits some batches and cuts the power during another one. With `lost`, also some that were committed are gone, which a
-/// disk that lied leaves.
+/// Commits some batches and simulates a power loss during another. With `lost`, committed batches may be lost too, as
+/// on a disk that ignores flushes.
 fn after_power_cut(seed: u64, lost: bool) -> (tempfile::TempDir, u64) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -95,7 +95,7 @@ fn a_committed_batch_that_is_gone_is_noticed_by_the_mark() {
         let path = after.path().join(NAME);
         let before = logs(&path);
         match LocalDb::open(&path, &[]) {
-            // All of it may have reached the disk after all.
+            // All batches may have reached the disk after all.
             Ok(db) => assert!(rows(&db) >= committed, "STORE_SEED={seed}: something is gone unnoticed"),
             Err(error) => {
                 assert!(error.message.contains("is damaged"), "STORE_SEED={seed}: {error}");
@@ -108,7 +108,7 @@ fn a_committed_batch_that_is_gone_is_noticed_by_the_mark() {
     assert!(without_mark > 0 || std::env::var_os("STORE_SEED").is_some(), "it is the mark that notices");
 }
 
-/// RocksDB alone would read it for ever.
+/// Without the WAL check, RocksDB would loop forever on this record.
 #[test]
 fn a_flipped_record_type_ends_the_start_and_not_the_server() {
     let dir = tempfile::tempdir().unwrap();

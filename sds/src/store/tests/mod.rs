@@ -126,7 +126,7 @@ fn poll_durable(store: &mut Store) -> Result<Vec<Durable>, Poison> {
     }
 }
 
-/// Until nothing is pending; for devices that complete at once.
+/// Polls until no change is pending. Only for devices that complete IO at once.
 fn settle(store: &mut Store) {
     while store.stats().pending_changes > 0 {
         assert!(!poll_durable(store).unwrap().is_empty(), "progress");

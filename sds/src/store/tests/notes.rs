@@ -1,5 +1,5 @@
-//! A device and its `sds_local.db` of which one is older than the other: refused and left as they are, whichever it is.
-//! That no crash makes them look so is what `crash` and `power_cut` prove.
+//! If a device is older than its `sds_local.db`, or the reverse, the device is refused and both are left untouched.
+//! `crash` and `power_cut` show that a crash never triggers this check.
 
 use super::*;
 use crate::device::{self, AlignedBuffer, Op, SECTORS};
@@ -17,8 +17,7 @@ fn refusal(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> String {
     error
 }
 
-/// A device in use, as it was before its last block was written, and as it is afterwards. With `carried`, nothing is left in
-/// the journal.
+/// Returns a device's state before and after its last writes. With `carried`, the later state is fully checkpointed.
 fn earlier_and_now(carried: bool) -> [Disk; 2] {
     let disk = formatted(4);
     let (mut store, _) = Store::open(disk.0.clone(), disk.1.clone(), CONFIG).unwrap();
@@ -63,7 +62,8 @@ fn it_is_the_note_that_notices() {
     let [earlier, now] = earlier_and_now(false);
     let forgotten = Batch { rows: vec![(Table::Notes, Vec::new(), None)] };
     now.1.commit(FORMAT.uuid, forgotten, Box::new(|result| result.unwrap()));
-    // A device of before notes were kept has none in its journal either: group 1 was written before the first.
+    // This looks like a device from before progress records: journal group 1 precedes the first batch, so its batch
+    // count is 0.
     let (mut store, _) = Store::open(earlier.0, now.1, CONFIG).expect("nothing says what is missing");
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 1)).unwrap().data), [5]);
 }

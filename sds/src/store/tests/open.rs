@@ -1,4 +1,4 @@
-//! What is refused at open and format, and that it is left untouched; what a restart brings back.
+//! Devices that open and format refuse and leave untouched, and the state that a restart recovers.
 
 use tempfile::TempDir;
 
@@ -34,7 +34,7 @@ fn a_device_of_another_server_is_refused_and_untouched_unless_it_is_known_here()
     let expected = (SdsId(7), SdsId(8));
     assert!(matches!(error, OpenError::OtherServer { found, expected: ours } if (found, ours) == expected), "{error}");
     assert_eq!(superblock_bytes(&device), before);
-    // The server was made again under another id; its data directory knows the device.
+    // The server was recreated under another id, but its database has a row for the device.
     assert!(!Store::open(device, meta, other).unwrap().1.emptied);
 }
 
@@ -90,7 +90,7 @@ fn in_use() -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     (device, meta)
 }
 
-/// The words of a refusal that says that something is missing.
+/// Returns the message of the expected `OpenError::Incomplete`.
 fn incomplete(opened: Result<(Store, OpenReport), OpenError>) -> String {
     match opened.map(drop).unwrap_err() {
         OpenError::Incomplete { superblock, what } if superblock.uuid == FORMAT.uuid => what,
@@ -126,7 +126,7 @@ fn an_incomplete_device_that_may_be_emptied_begins_anew() {
     store.apply(write(pg(0), chunk(0), 1, run(0, 1, 6))).unwrap();
     settle(&mut store);
     drop(store);
-    // The old database comes back: it is of another generation now, and must not be believed.
+    // The old database returns. Its generation is stale, so it must be rejected.
     let why = incomplete(open(&device, &meta));
     assert!(why.contains("knows generation 1 of device 12 and the device has 2"), "{why}");
     let (store, report) = Store::open(device, meta, EMPTYING).unwrap();
@@ -145,7 +145,7 @@ fn files_of_an_earlier_life_are_refused_however_often_they_are_tried() {
     let emptying = StoreConfig { registered: Incarnation(2), ..EMPTYING };
     let (_, report) = Store::open(device.clone(), meta.clone(), emptying).unwrap();
     assert!(report.emptied && report.superblock.incarnation == Incarnation(3), "above all that was registered");
-    // The life that registered last, and one that has not come to register, are as good as any.
+    // The last registered incarnation is accepted, and so is a later one that never registered.
     for registered in [3, 4, 4] {
         Store::open(device.clone(), meta.clone(), StoreConfig { registered: Incarnation(registered), ..CONFIG })
             .unwrap();
@@ -182,7 +182,7 @@ fn a_corrupt_journal_group_in_the_middle_is_refused() {
         settle(&mut store);
     }
     drop(store);
-    // Groups of two blocks each: the payload of the second.
+    // Each journal group takes two blocks. Corrupt the payload of the second group.
     device.corrupt(geometry(4).journal_offset() + 8192 + 1000);
     let error = open(&device, &meta).map(drop).unwrap_err();
     assert!(matches!(error, OpenError::JournalCorrupt { sequence: 2, .. }), "{error}");

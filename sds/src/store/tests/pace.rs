@@ -1,11 +1,11 @@
-//! What the store asks of its device beyond correctness: checkpoints in slices, and which bytes may leave the page cache.
+//! The store's IO pattern: checkpoints are written in slices, and some writes are evicted from the page cache.
 
 use std::{collections::VecDeque, sync::Mutex};
 
 use super::*;
 use crate::device::{Completion, Op};
 
-/// Completes everything at once, except the slices of checkpoints.
+/// A device that completes all IO at once, except checkpoint slices.
 struct Watched {
     memory: Arc<MemoryDevice>,
     slices: Mutex<VecDeque<(Op, Completion)>>,
@@ -43,7 +43,7 @@ fn a_checkpoint_has_one_slice_at_the_device_and_larger_ones_as_the_ring_fills() 
     let blocks = [12_400, 13_000, 15_000].map(|used_kib| {
         while store.stats().journal_used_bytes < used_kib << 10 {
             sequence += 1;
-            // No two are neighbours, so each is a write of its own.
+            // The blocks are not adjacent, so each is a separate write.
             let block = run((sequence % 128) as u16 * 2, 1, 7);
             store.apply(write(pg(0), chunk(sequence / 128), sequence, block)).unwrap();
             settle(&mut store);

@@ -1,4 +1,4 @@
-//! The ordinary cases, each by name.
+//! Deterministic tests of the store's ordinary operations.
 
 use super::*;
 use crate::device::{Fault, FaultyDevice, Injected, OpKind};
@@ -26,7 +26,7 @@ fn a_full_device_refuses_new_chunks_before_anything_changes_and_takes_overwrites
     }
     settle(&mut store);
     assert_eq!(tags(&read_now(&mut store, chunk(0), BlockRange::WHOLE).unwrap().data), [19; 256]);
-    // Zeros need no space and give it back.
+    // Zeroing a chunk needs no space and frees its unit.
     store.apply(write(pg(0), chunk(1), 30, run(0, 256, 0))).unwrap();
     settle(&mut store);
     poll_durable(&mut store).unwrap();
@@ -231,7 +231,7 @@ fn dropped_groups_and_trimmed_volumes_are_gone_and_their_space_is_free() {
     }
 }
 
-/// As `fstrim` of a file system whose free space is in many pieces.
+/// Models `fstrim` on a file system with fragmented free space.
 #[test]
 fn a_chunk_that_is_trimmed_in_pieces_gives_its_space_back() {
     let (device, meta) = formatted(4);
@@ -322,7 +322,7 @@ fn sub_block_writes_are_merged() {
     assert_eq!(BlockRange::from_bytes(512, 4096), None);
 }
 
-/// Of a group of five chunks, one of them unsynced and one a tombstone: chunks that are left, and whether there is a row.
+/// Reopens the store. Also returns how many chunks PG 0 has left, and whether it has a configuration row.
 fn reopened(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, usize, bool) {
     let (store, report) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
     let left = store.versions(pg(0), None).len();
@@ -341,7 +341,8 @@ fn known() -> RememberedConfig {
     }
 }
 
-/// How a crash after each step of dropping a copy leaves it; `row_last` is the planted bug.
+/// Crashes after each step of dropping a replica and checks the result. `row_last` plants the bug of keeping the
+/// configuration row while data is removed.
 fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
     let mut points = 0;
     for crash_after in 0.. {
@@ -387,7 +388,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
             assert_eq!((left, row), (0, false));
             return Ok(points);
         }
-        // The next life finishes it.
+        // The next incarnation finishes the removal.
         store.forget_config(pg(0), Box::new(|result| result.unwrap()));
         while store.drop_some(pg(0), 2).unwrap() != Dropped::All {
             settle(&mut store);
@@ -409,12 +410,12 @@ fn a_copy_is_dropped_piece_by_piece_and_half_of_it_never_has_a_row() {
     assert!(broken.starts_with("after 1 steps 3 of 5"), "data before the row is noticed: {broken}");
 }
 
-/// S25: what travels after a short absence is what was written meanwhile, however much there is.
+/// S25: the list exchanged after a short absence covers only the chunks written meanwhile, however large the PG is.
 #[test]
 fn after_a_short_absence_lists_are_as_long_as_what_was_written_meanwhile() {
     const CHUNKS: u64 = 10_000;
     let (_, mut store) = opened(4);
-    // Zeros need no space: here it is the lists that matter.
+    // Write zeros, which need no space: only the lists matter here.
     for index in 0..CHUNKS {
         store.apply(write(pg(0), chunk(index), index + 1, run(0, 256, 0))).unwrap();
         if index % 512 == 0 {
@@ -440,7 +441,7 @@ fn blocks_go_to_their_places_late_and_while_the_device_rests() {
     let mut sequence = 0;
     let mut some = |store: &mut Store| {
         sequence += 1;
-        // Always the same few blocks: in their places they would be written again and again.
+        // Rewrite the same few blocks, which an eager checkpoint would write back many times.
         store.apply(write(pg(0), chunk(sequence % 8), sequence, run(0, 15, sequence as u32))).unwrap();
         settle(store);
     };
@@ -485,7 +486,7 @@ fn a_group_gathers_only_after_one_with_several_changes_and_its_owner_is_told() {
     settle(&mut store);
     let groups = store.stats().groups;
 
-    // A large write comes to the journal inside the poll, when its data is synced.
+    // A large write reaches the journal queue during the poll, once its data is synced.
     apply(&mut store, WHOLE);
     assert!(!store.may_gather() && is_ready(&mut store) && store.may_gather());
     apply(&mut store, 1);

@@ -1,7 +1,7 @@
-//! Power is cut at every boundary of a life: after each operation that was submitted, done or reported, however the disk
-//! left what was not synced. Each time the store is opened on what is left, and compared with the model of `crash` or `layers`.
+//! Simulates a power loss at every IO boundary (submission, execution, completion), with several outcomes for unsynced
+//! data. Each resulting image is opened and compared with the model of `crash` or `layers`.
 //!
-//! `crash` goes on with one of these images and lives on it; this test looks at all of them.
+//! `crash` picks one image and continues from it; this test checks all of them.
 
 use std::sync::Arc;
 
@@ -15,14 +15,14 @@ use super::{
 };
 use crate::device::{SECTORS, Unsynced};
 
-/// Actions of a life; each has several boundaries.
+/// Actions per run; each has several IO boundaries.
 const ACTIONS: usize = 160;
-/// With layers each image has several volumes to be read.
+/// Fewer actions with layers, because several volumes are read from each image.
 const LAYERED_ACTIONS: usize = 30;
 
-/// A store at work, with its model.
+/// A simulated store and its model.
 pub(super) trait Life {
-    /// One thing happens.
+    /// Performs one random action.
     fn act(&mut self);
     fn disks(&self) -> (&Arc<MemoryDevice>, &Arc<MemoryMeta>);
     /// Opens what a power cut left and compares it with the model.
@@ -43,22 +43,22 @@ impl Life for World {
     }
 }
 
-/// What becomes of the pages that were not synced.
+/// Which unsynced pages survive the power loss.
 #[derive(Clone, Copy, Debug)]
 enum Cut {
-    /// None made it.
+    /// No page survives.
     Lost,
-    /// All did.
+    /// All pages survive.
     Kept,
-    /// Those written first.
+    /// The first half survives.
     Begun,
-    /// Those written last, and none before them: the disk reordered.
+    /// Only the second half survives: the disk reordered the writes.
     Reordered,
-    /// Of each every other sector.
+    /// Every other sector of each page survives.
     Torn,
-    /// All but the last, and of that one a part.
+    /// All pages survive, but the last one is torn.
     TornLast,
-    /// As it happens.
+    /// Each sector survives at random.
     Random,
 }
 
@@ -112,7 +112,7 @@ fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
     for seed in seeds(2) {
         let opened = std::panic::catch_unwind(|| {
             let mut layered = layers::World::new(seed, None);
-            // Until there are snapshots and clones.
+            // Warm up until snapshots and clones exist.
             (0..300).for_each(|_| Life::act(&mut layered));
             [cut_everywhere(seed, World::new(seed, None), ACTIONS), cut_everywhere(seed, layered, LAYERED_ACTIONS)]
         });
@@ -124,7 +124,7 @@ fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
 
 #[test]
 fn cutting_everywhere_notices_lying_disks_and_planted_bugs() {
-    // A unit used again too early shows only when a checkpoint is on its way; `crash` hunts for that.
+    // Premature reuse of a unit shows only while a checkpoint is in flight; `crash` targets that case.
     all_are_noticed(8, &[Bug::PersistVisibleOperations, Bug::OverwriteReferenced], |seed, lie| {
         cut_everywhere(seed, World::new(seed, lie), ACTIONS)
     });

@@ -1,5 +1,5 @@
-//! Chunks that are sorted into more groups (S25), beside what the crash tests do: several pools, groups that are there already, and
-//! the row that says so.
+//! PG split (S25) cases that the crash tests do not cover: several pools, child PGs that already exist, and the device
+//! row.
 
 use pflex_proto::{codec::Reader, geometry::pg_of};
 
@@ -14,7 +14,7 @@ fn group(pool: u32, tree: u64, index: u64, count: u32) -> PgId {
     PgId { pool: PoolId(pool), index: pg_of(VtreeId(tree), ChunkIndex(index), count) }
 }
 
-/// Each pool has a volume of its own number, with 24 chunks.
+/// Writes 24 chunks to a volume tree whose id equals the pool's.
 fn fill(store: &mut Store, pool: u32, count: u32) {
     for index in 0..24 {
         let chunk = ChunkId { vtree: VtreeId(pool.into()), ..chunk(index) };
@@ -54,12 +54,12 @@ fn a_device_that_is_given_to_another_pool_and_back_knows_how_each_ones_chunks_ar
     assert_eq!((report.sorting, store.sorting_of(PoolId(1))), (Some(into(2, 4)), Some(into(1, 8))));
     all_in_place(&store, 1, 8);
     all_in_place(&store, 2, 4);
-    // Back again: nothing moves.
+    // Return to the first pool with the same PG count: no chunk moves.
     sort(&mut store, into(1, 8), 8);
     assert_eq!(store.sorting(), Some(into(1, 8)));
     sort(&mut store, into(1, 16), 8);
     all_in_place(&store, 1, 16);
-    // What is left of the other pool goes, and with the next sorting what was known of it.
+    // Drop the other pool's PGs. The next split then drops its entry from the device row.
     (0..4).for_each(|n| _ = store.drop_pg(PgId { pool: PoolId(2), ..pg(n) }).unwrap());
     settle(&mut store);
     sort(&mut store, into(1, 32), 16);

@@ -1,4 +1,4 @@
-//! A thin device whose file system runs out of space: full, not broken.
+//! A thin device whose file system runs out of space counts as full, not as failed.
 
 use std::{path::Path, process::Command};
 
@@ -9,7 +9,7 @@ fn no_space(error: &ApplyError) -> bool {
     matches!(error, ApplyError::NoSpace { .. })
 }
 
-/// Chunks from `first` on, one block each, until there is no space; returns the first that found none.
+/// Writes one block to each chunk from `first` on until the device is full. Returns the index that was refused.
 fn fill(store: &mut Store, first: u64) -> u64 {
     for index in first.. {
         match store.apply(write(pg(0), chunk(index), index + 1, run(0, 1, 7))) {
@@ -25,7 +25,7 @@ fn fill(store: &mut Store, first: u64) -> u64 {
 fn a_device_without_space_is_full_and_goes_on_when_there_is_some() {
     let (memory, meta) = formatted(300);
     let device = FaultyDevice::new(memory);
-    // In halves down to one unit: 16, 8, 4, 2, 1.
+    // A failed preallocation is retried at half the size: 16, 8, 4, 2, 1.
     let refuse = |times| {
         let fault = Fault { kind: OpKind::Allocate, after: 0, within: None, injected: Injected::Error };
         (0..times).for_each(|_| device.inject(fault.clone()));
@@ -88,7 +88,7 @@ async fn a_full_file_system_is_a_full_device() {
     store.look_for_space();
     let mut written = 0;
     let mut refused = None;
-    // Whole chunks, so that what is promised is really used.
+    // Write whole chunks, so that the preallocated space is really used.
     for index in 0..900 {
         match store.apply(write(pg(0), chunk(index), index + 1, run(0, 256, 9))) {
             Ok(_) => written += 1,
@@ -115,7 +115,7 @@ async fn a_full_file_system_is_a_full_device() {
             }
             Err(error) => assert!(no_space(&error), "{error}"),
         }
-        // Progress is made by looking for it.
+        // Polling drives the store's background work.
         let _ = tokio::time::timeout(std::time::Duration::from_millis(20), store.durable()).await;
     }
     assert!(found, "what the ballast took is found within a minute");
