@@ -1,72 +1,72 @@
-//! Log time: milliseconds that grow with the log and survive leaders (S17, S20).
+//! Log time: a millisecond clock that advances with the log and continues across leaders (S17, S20).
 //!
-//! The leader stamps each command with the last entry's time plus what its own monotonic clock counted since. The wall
-//! clock never moves it. A follower keeps following, so that it can carry on from where the old leader was; a group that
-//! was down carries on from its last entry, and then catches up with the SDSs, which counted on meanwhile: behind them it
-//! would issue tokens that are expired where they are shown.
+//! The leader stamps each command with the last entry's time plus the monotonic time elapsed since. The wall clock
+//! never affects it. Followers track the stamps, so that a new leader continues where the old one was. After an outage
+//! of the whole Raft group the clock resumes from the last entry and then catches up with the SDSs, whose clocks kept
+//! running. Otherwise new tokens would already be expired at the SDSs.
 
 use std::time::{Duration, Instant};
 
 use pflex_proto::ids::LogTime;
 
-/// How far an SDS can put the clock forward: by an outage of the MDMs, and nobody leaves SDSs running without any MDM for
-/// a month. What is beyond is a damaged number, which would end log time for good, as it never goes back.
+/// The furthest that an SDS may advance the clock, which is the longest plausible outage of all MDMs. A larger jump
+/// indicates a corrupt value, and could not be undone because log time never goes back.
 const MAX_OUTAGE: Duration = Duration::from_hours(30 * 24);
 
-/// A point of log time and when this process was there.
+/// Extrapolates log time from a known value and the monotonic instant at which it held.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
     base: LogTime,
     at: Instant,
-    /// What an SDS has reached: no entry takes the clock back below it.
+    /// The highest log time reported by an SDS. No entry sets the clock back below it.
     reached: LogTime,
 }
 
-/// What an SDS says is too far ahead to be true.
+/// An SDS reported a log time that is implausibly far ahead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("its log time {heard} is more than {} days ahead of {ours} here", MAX_OUTAGE.as_secs() / 86_400)]
 pub struct TooFarAhead {
-    /// What it says.
+    /// The reported log time.
     pub heard: LogTime,
-    /// The clock.
+    /// This member's log time.
     pub ours: LogTime,
 }
 
 impl LogClock {
-    /// A clock that stands at `base` now, from the last entry applied.
+    /// Creates a clock that reads `base`, the time of the last applied entry, at `now`.
     pub const fn new(base: LogTime, now: Instant) -> Self {
         Self { base, at: now, reached: LogTime(0) }
     }
 
-    /// Log time now.
+    /// Returns the log time at `now`.
     pub fn now(&self, now: Instant) -> LogTime {
         let elapsed_ms = now.saturating_duration_since(self.at).as_millis();
         LogTime(self.base.get().saturating_add(u64::try_from(elapsed_ms).unwrap_or(u64::MAX)))
     }
 
-    /// Takes notice of an entry of another leader: the clock is where that leader was. Taken as is, even when this
-    /// clock was ahead, or a follower whose crystal runs fast would jump forward by days of drift when it leads. Only what
-    /// SDSs have reached is kept: a new leader applies older entries after it heard the first beats.
+    /// Sets the clock to the stamp of another leader's entry, even backwards. Otherwise a follower with a fast
+    /// oscillator would accumulate drift for days, and log time would jump when it became leader. The clock never drops
+    /// below what SDSs have reported, because a new leader may apply older entries after its first SDS heartbeats.
     pub fn follow(&mut self, entry: LogTime, now: Instant) {
         self.base = entry.max(self.reached);
         self.at = now;
     }
 
-    /// Takes notice of an own entry: the clock goes on and is only ever put forward. Setting it back to the entry's
-    /// stamp would lose the time between stamping and applying, once per entry.
+    /// Advances the clock to the stamp of this leader's own entry, but never sets it back. Setting it back would lose
+    /// the time between stamping and applying, once per entry.
     pub fn lead(&mut self, entry: LogTime, now: Instant) {
         if entry > self.now(now) {
             self.follow(entry, now);
         }
     }
 
-    /// Takes notice of how far an SDS has counted: the clock is not behind that from now on.
+    /// Advances the clock to at least `heard`, the log time reported by an SDS.
     ///
-    /// An SDS counts from a stamp's arrival, so while a leader stamps it is behind the leader, and this does nothing but
-    /// follow the fastest crystal.
+    /// An SDS extrapolates from a stamp's arrival, so it normally lags the leader, and this only tracks the fastest
+    /// oscillator.
     ///
     /// # Errors
-    /// When that is further ahead than an outage can explain; the clock is left alone.
+    /// When `heard` is further ahead than an outage can explain. The clock is unchanged.
     pub fn catch_up(&mut self, heard: LogTime, now: Instant) -> Result<(), TooFarAhead> {
         let ours = self.now(now);
         let most = u64::try_from(MAX_OUTAGE.as_millis()).unwrap_or(u64::MAX);
@@ -104,7 +104,7 @@ mod tests {
     fn after_an_outage_the_clock_catches_up_with_the_sdss_and_stays_there() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        // The last entry was at 1,000; the group was down for 700 s, in which the SDSs counted on.
+        // The last entry was at 1,000. The Raft group was down for 700 s, during which the SDSs' clocks kept running.
         let mut clock = LogClock::new(LogTime(1_000), start);
         clock.catch_up(LogTime(701_000), at(10)).unwrap();
         assert_eq!(clock.now(at(20)), LogTime(701_010));

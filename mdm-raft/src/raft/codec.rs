@@ -1,4 +1,4 @@
-//! Records as they stand on disk, and openraft's types as protobuf.
+//! The on-disk record format, and conversions between openraft's types and protobuf.
 //!
 //! ```text
 //! offset 0  u8      format version, 1
@@ -6,8 +6,8 @@
 //!        5  ..      protobuf body
 //! ```
 //!
-//! The key is part of the checksum, so that a record found under another key, or another record under this one, does
-//! not pass. The version stands outside the checksum: a newer layout may checksum something else.
+//! The checksum covers the key, so a record stored under the wrong key is rejected. It does not cover the version,
+//! because a newer layout may checksum differently.
 
 use openraft::{EntryPayload, vote::RaftLeaderId as _};
 use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
@@ -21,7 +21,7 @@ use crate::pb::pflex::mdm::raft::v1 as pb;
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 5;
 
-/// Why bytes are not the record they should be.
+/// Why a stored record could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// Fewer bytes than a header.
@@ -33,15 +33,15 @@ pub enum RecordError {
     /// The bytes changed since they were written.
     #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
-        /// In the record.
+        /// The checksum in the record.
         stored: u32,
-        /// Over what is there.
+        /// The checksum of the bytes read.
         computed: u32,
     },
     /// Intact, but not a message of the expected type.
     #[error("not a record of its kind")]
     Protobuf(#[from] prost::DecodeError),
-    /// Intact, but lacks a field or has one that cannot be.
+    /// Intact, but a field is missing or invalid.
     #[error("field {0} is missing or malformed")]
     Field(&'static str),
 }
@@ -143,7 +143,7 @@ fn membership_to_pb(membership: &Membership) -> pb::Membership {
 }
 
 fn membership_from_pb(membership: pb::Membership) -> Result<Membership, RecordError> {
-    // The membership of a store that has none yet.
+    // An uninitialised store has an empty membership, which `Membership::new` is not asked to validate.
     if membership == pb::Membership::default() {
         return Ok(Membership::default());
     }

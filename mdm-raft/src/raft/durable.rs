@@ -1,4 +1,4 @@
-//! The few durable file operations the stores are built from. Each says what is synced in which order, and why.
+//! Crash-safe file operations used by the stores.
 
 use std::{
     fs::{self, File},
@@ -7,10 +7,10 @@ use std::{
     path::Path,
 };
 
-/// Replaces `path` by `bytes`: old or new after a crash, never a mix.
+/// Atomically replaces the contents of `path` with `bytes`.
 ///
-/// The data is synced before the rename, or the name could point at an empty file; the directory after it, or the old
-/// name could come back.
+/// The data is synced before the rename, or a crash could leave an empty file. The directory is synced after the
+/// rename, or a crash could bring back the old file.
 pub(super) fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let staged = path.with_extension("tmp");
     let mut file = File::create(&staged)?;
@@ -20,18 +20,19 @@ pub(super) fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_dir(parent(path))
 }
 
-/// Moves a directory whose contents are synced already into place.
+/// Durably renames a directory whose contents are already synced.
 pub(super) fn rename_dir(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_dir(parent(to))
 }
 
-/// Makes the names in `dir` durable.
+/// Syncs the directory entries of `dir`.
 pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Syncs each file of `dir`, then its names. Linked files too: who made them may not have synced them.
+/// Syncs each file in `dir`, then the directory. Hard-linked files are included, because their creator may not have
+/// synced them.
 pub(super) fn sync_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         File::open(entry?.path())?.sync_all()?;
@@ -39,7 +40,7 @@ pub(super) fn sync_files(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Makes `dir`, for its owner alone, and its missing parents, durably. No error if it is there.
+/// Durably creates `dir` with mode 0700, and any missing parents. Succeeds if `dir` exists.
 pub(super) fn make_dir(dir: &Path) -> io::Result<()> {
     make_with(dir, 0o700)
 }
@@ -48,7 +49,7 @@ fn make_with(dir: &Path, mode: u32) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
-    // Others may have theirs beside it.
+    // Parents get default permissions, because other users may keep directories in them.
     make_with(parent(dir), 0o777)?;
     match fs::DirBuilder::new().mode(mode).create(dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -57,8 +58,8 @@ fn make_with(dir: &Path, mode: u32) -> io::Result<()> {
     sync_dir(parent(dir))
 }
 
-/// Takes a directory away from all but its owner: in a store are the passwords' hashes and the keys of the cluster. One that belongs
-/// to another user stays as it is, because a member that does not start helps nobody.
+/// Restricts a directory to its owner, because a store holds password hashes and the cluster's keys. A failure, as for
+/// another user's directory, is only logged: refusing to start would be worse.
 pub(super) fn make_private(dir: &Path) {
     let made = fs::metadata(dir).and_then(|found| match found.permissions().mode() & 0o077 {
         0 => Ok(()),
@@ -69,7 +70,7 @@ pub(super) fn make_private(dir: &Path) {
     }
 }
 
-/// Removes `dir` with what is in it. No error if it is gone.
+/// Removes `dir` recursively. Succeeds if it does not exist.
 pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -81,7 +82,7 @@ pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
 pub(super) fn names(dir: &Path, prefix: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
-        // A name that is not UTF-8 is none of ours.
+        // The store never creates names that are not UTF-8.
         if let Ok(name) = entry?.file_name().into_string()
             && name.starts_with(prefix)
         {

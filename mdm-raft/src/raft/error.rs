@@ -1,11 +1,12 @@
-//! What can be wrong with a store directory, in words an operator can act on.
+//! Errors of an MDM's store directory, worded so that an operator can act on them.
 
 use std::{io, path::PathBuf};
 
 use pflex_common::{durable::DurableError, wal::WalError};
 use pflex_proto::ids::{ClusterId, MdmId, StoreUuid};
 
-/// Why a store could not be created, opened or written. Each `Display` is one line: what, which, and what to do.
+/// Why a store could not be created, opened or written. Each message is one line that names the problem, the path and,
+/// where possible, the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// There is no store in the directory.
@@ -14,7 +15,7 @@ pub enum StoreError {
         /// The directory.
         dir: PathBuf,
     },
-    /// There is one already.
+    /// The directory already holds a store.
     #[error("{} already holds an MDM store; choose an empty directory", dir.display())]
     Exists {
         /// The directory.
@@ -25,7 +26,7 @@ pub enum StoreError {
     OtherCluster {
         /// The directory.
         dir: PathBuf,
-        /// The cluster asked for.
+        /// The expected cluster.
         expected: ClusterId,
         /// The cluster it belongs to.
         found: ClusterId,
@@ -35,7 +36,7 @@ pub enum StoreError {
     OtherNode {
         /// The directory.
         dir: PathBuf,
-        /// The member asked for.
+        /// The expected member.
         expected: MdmId,
         /// The member it belongs to.
         found: MdmId,
@@ -45,12 +46,12 @@ pub enum StoreError {
     Mixed {
         /// The directory.
         dir: PathBuf,
-        /// The store the header names.
+        /// The store uuid in the `STORE` file.
         header: StoreUuid,
-        /// The store the part names.
+        /// The store uuid in the database.
         part: StoreUuid,
     },
-    /// A newer version wrote it.
+    /// A newer version wrote the store.
     #[error("{} has format {found}, this version reads up to {known}; start the version that wrote it", path.display())]
     NewerFormat {
         /// The file or database.
@@ -60,13 +61,13 @@ pub enum StoreError {
         /// The newest this version knows.
         known: u32,
     },
-    /// Another process has it open.
+    /// Another process has the database open.
     #[error("{} is in use by another process; stop that one first", path.display())]
     InUse {
         /// The database.
         path: PathBuf,
     },
-    /// What is there cannot be trusted.
+    /// The store is corrupt or has lost data.
     #[error("{} is damaged: {what}; the other members have the data: remove this node and add a new one (`cluster replace-node`), do not repair it by hand", path.display())]
     Damaged {
         /// The file or database.
@@ -74,42 +75,42 @@ pub enum StoreError {
         /// What is wrong.
         what: String,
     },
-    /// The system refused.
+    /// A file operation failed.
     #[error("cannot {doing} {}", path.display())]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// To what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The small file that says how far a database was synced.
+    /// Accessing the sync mark failed: the file that records how far a database was synced.
     #[error(transparent)]
     Mark(DurableError),
-    /// RocksDB refused.
+    /// A RocksDB operation failed.
     #[error("cannot {doing} {}", path.display())]
     Database {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// To what.
+        /// The database.
         path: PathBuf,
-        /// Why not.
+        /// RocksDB's error.
         source: rocksdb::Error,
     },
-    /// A sync failed before; nothing is written any more.
+    /// An earlier sync failed, so all writes are refused.
     #[error("the log store stopped after a failed sync: {0}")]
     Poisoned(String),
 }
 
 impl StoreError {
-    /// For `map_err`: an I/O error with what was being done to what.
+    /// Returns a `map_err` adapter that adds the operation and path to an I/O error.
     pub(crate) fn io(doing: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { doing, path, source }
     }
 
-    /// For `map_err`: a RocksDB error, told apart into the cases an operator treats differently.
+    /// Returns a `map_err` adapter that classifies a RocksDB error as corruption, a held lock, or another failure.
     pub(crate) fn database(doing: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(rocksdb::Error) -> Self {
         let path = path.into();
         move |source| match source.kind() {

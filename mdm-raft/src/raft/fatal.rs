@@ -1,11 +1,11 @@
-//! What happens when a store can no longer be trusted: the process stops, at once, without trying to tidy up.
+//! Fatal store failures: the process aborts at once, without cleanup.
 //!
-//! After a failed fsync the kernel may have dropped the dirty pages and report success next time; continuing would
-//! acknowledge what is not on disk. A restart reads what really is.
+//! After a failed fsync the kernel may drop the dirty pages and report success next time. Continuing would acknowledge
+//! data that is not on disk. A restart reads the real state of the disk.
 
 use std::{error::Error, sync::Arc};
 
-/// Called once, with the reason, from the thread that met the failure. Tests inject their own.
+/// The handler for fatal failures, called with the reason on the thread that hit the failure. Tests inject their own.
 #[derive(Clone)]
 pub struct FatalHook(Arc<dyn Fn(&str) + Send + Sync>);
 
@@ -38,7 +38,7 @@ impl std::fmt::Debug for FatalHook {
     }
 }
 
-/// Says why and aborts. Not `exit`: exit handlers would close the databases and write more.
+/// Logs the reason and aborts. `exit` would run handlers that close the databases and write more.
 pub fn stop_process(reason: &str) {
     tracing::error!("stopping: {reason}");
     // The subscriber may not have flushed yet.

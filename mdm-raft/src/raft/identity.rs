@@ -1,4 +1,4 @@
-//! Whose store a directory is: the `STORE` file, checked before anything else is opened (S18).
+//! The `STORE` file, which identifies a store directory and is checked before anything else is opened (S18).
 //!
 //! ```text
 //! pflex-mdm-store
@@ -10,9 +10,10 @@
 //! crc32c 1a2b3c4d        over every byte above
 //! ```
 //!
-//! Text, so that an operator can read it. It is written twice: in phase `creating` before the databases exist and in
-//! phase `ready` after. A directory left in `creating` never voted and may be made again; one in `ready` whose
-//! databases are gone or name another store is damaged, and is never filled anew under the same id.
+//! The file is text so that an operator can read it. It is written twice: in phase `creating` before the databases
+//! exist, and in phase `ready` afterwards. A directory left in `creating` has never voted and may be created again. A
+//! `ready` directory whose databases are missing or belong to another store is damaged, and is never reinitialised
+//! under the same id.
 
 use std::{fmt::Write as _, fs, io, path::Path, str::FromStr};
 
@@ -26,14 +27,14 @@ const MAGIC: &str = "pflex-mdm-store";
 /// The newest format of the whole directory this version knows.
 pub(super) const FORMAT: u32 = 1;
 
-/// Which store of which member of which cluster.
+/// Identifies a store by cluster, member and uuid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoreIdentity {
     /// The cluster.
     pub cluster: ClusterId,
     /// The member.
     pub node: MdmId,
-    /// This directory among all that ever served this member.
+    /// Distinguishes this directory from any other that was ever used under this member's id.
     pub store: StoreUuid,
 }
 
@@ -76,7 +77,7 @@ pub(super) fn read(dir: &Path) -> Result<Option<(StoreIdentity, Phase)>, StoreEr
     }
 }
 
-/// Reads the file of a finished store and compares it with who the caller is.
+/// Reads the file and checks that the store is ready and belongs to `cluster` and `node`.
 pub(super) fn check(dir: &Path, cluster: ClusterId, node: MdmId) -> Result<StoreIdentity, StoreError> {
     let dir_name = || dir.to_path_buf();
     let Some((found, Phase::Ready)) = read(dir)? else { return Err(StoreError::Missing { dir: dir_name() }) };
@@ -98,7 +99,7 @@ fn render(identity: StoreIdentity, phase: Phase) -> String {
     text
 }
 
-/// The format alone, so that a newer file is called newer and not damaged.
+/// Parses only the format line, so that a newer file is reported as newer instead of damaged.
 fn parse_format(text: &str) -> Option<u32> {
     let mut lines = text.lines();
     if lines.next() != Some(MAGIC) {

@@ -1,12 +1,12 @@
-//! The Raft layer: a log on one RocksDB, the state it leads to on another, snapshots, and the traffic between members.
+//! The Raft layer: the log in one RocksDB, the state machine in another, snapshots, and the network between members.
 //!
 //! Reading order: `types` (what openraft is parametrised by), `codec` (records on disk and wire), `durable`, `identity`
 //! and `fatal` (a store's ground rules), `log_store`, `clock`, `state_store`, `snapshot`, `network`, and `group`, the
 //! only part the rest of the MDM uses.
 //!
 //! Invariants:
-//! - a vote or an entry is on disk before anybody is told of it, in the order openraft wrote them;
-//! - the log is cut only below a snapshot that is on disk;
+//! - a vote or an entry is durable before it is acknowledged, in the order in which openraft wrote them;
+//! - the log is purged only up to a durable snapshot;
 //! - nothing is retried after a failed sync: the process stops.
 
 pub mod clock;

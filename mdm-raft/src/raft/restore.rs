@@ -1,8 +1,8 @@
-//! A store that begins with a state instead of nothing: the one member of a group restored from a backup.
+//! Creates a store from a backup: the only member of a restored Raft group.
 //!
-//! Its log is empty and starts behind what the state covers, far ahead in term and index of anything the old group can
-//! have had: an entry or a leader's stamp of then is never newer than one of now. It is made in the order of any store:
-//! until the last write of `STORE` a crash leaves nothing that would start.
+//! Its log is empty and starts after the restored state, at a term and index far above any that the old Raft group can
+//! have reached. So an old entry or leader's stamp never appears newer than a current one. As for any new store, a
+//! crash before the last write of `STORE` leaves a directory that does not start.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::state::State;
 
-/// Where a restored group begins.
+/// The initial log id, revision and log time of a restored Raft group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Beginning {
     pub(super) last: LogId,
@@ -39,7 +39,7 @@ pub(super) fn make_store(
     durable::make_dir(dir).map_err(StoreError::io("create", dir))?;
     durable::make_private(dir);
     identity::write(dir, identity, Phase::Creating)?;
-    // Voted for nobody in the term of the backup, so the first election is in a later one.
+    // Store an uncommitted vote for itself in the initial term, so that the first election uses a later term.
     let vote = Vote { leader_id: LeaderId::new(last.leader_id.term, identity.node), committed: false };
     LogStore::create_behind(dir, identity, last, vote)?;
     let members = BTreeMap::from([(identity.node, node)]);
@@ -49,7 +49,7 @@ pub(super) fn make_store(
     let layered = state.has_layers();
     let mark = Mark { last_applied: Some(last), revision, log_time, membership, layered };
     let database = StateStore::create_with(dir, identity, state, &mark)?;
-    // The log starts behind it, so a new member needs it.
+    // The log does not contain the restored state, so new members need a snapshot.
     let snapshots = SnapshotStore::open(dir, identity.cluster)?;
     snapshot::build_now(&snapshots, &|to: &Path| database.checkpoint(to))?;
     drop(database);

@@ -1,7 +1,7 @@
 //! Free space on the file system of a member's store, and the reserve that keeps the member alive when that fills up.
 //!
-//! A failed write ends an MDM. So the member holds some space in the file `RESERVE` and releases it when little else is
-//! left. That keeps the log going while the operator makes room, and lets a stopped member open its store again.
+//! A failed write stops an MDM. So the member holds some space in the file `RESERVE` and releases it when little else
+//! is left. That keeps the log going while the operator frees space, and lets a stopped member open its store again.
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -10,17 +10,19 @@ use pflex_common::{durable::FileSystemSpace, size::format_size};
 use super::durable;
 
 const RESERVE_FILE: &str = "RESERVE";
-/// About a day of an idle cluster's log. A small file system gives a sixteenth of its size.
+/// Maximum size of the reserve: about a day of an idle cluster's log. On a small file system the reserve is a sixteenth
+/// of the size.
 const MAX_RESERVE_BYTES: u64 = 32 << 20;
-/// Space is low below a tenth of the file system, but never above this: a large shared disk at 91 % is no fault.
+/// Caps the low-space threshold of a tenth of the file system, because a large shared disk that is 91 % full is no
+/// problem.
 const MAX_LOW_BYTES: u64 = 1 << 30;
 /// What a snapshot needs besides the flushed tables: manifests, options and the rows not yet written.
 const SNAPSHOT_MARGIN_BYTES: u64 = 8 << 20;
 
-/// How urgently the file system needs room.
+/// How urgently the file system needs free space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SpaceLevel {
-    /// There is enough.
+    /// There is enough space.
     #[default]
     Enough,
     /// The operator is warned.
@@ -29,7 +31,7 @@ pub enum SpaceLevel {
     Full,
 }
 
-/// One measurement.
+/// A measurement of the store's disk usage and its file system's free space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskSpace {
     /// Free bytes, without the reserve.
@@ -54,7 +56,8 @@ impl DiskSpace {
         let reserved_bytes = fs::metadata(dir.join(RESERVE_FILE)).map_or(0, |file| file.blocks() * 512);
         let mut space = Self { free_bytes, total_bytes, reserved_bytes, ..Self::default() };
         for state in durable::names(dir, "state-")? {
-            // RocksDB deletes files, and an installed snapshot whole directories, while they are listed.
+            // Ignore errors: RocksDB may delete files, and a snapshot installation whole directories, during the
+            // listing.
             for file in fs::read_dir(dir.join(state)).into_iter().flatten().flatten() {
                 let bytes = file.metadata().map_or(0, |metadata| metadata.len());
                 match file.file_name().to_str() {
@@ -67,7 +70,8 @@ impl DiskSpace {
         Ok(space)
     }
 
-    /// Measures, then releases the reserve if the file system is full, or takes it if there is room. Blocks.
+    /// Releases the reserve if the file system is full, or allocates it if there is enough space. Returns the resulting
+    /// measurement. Blocks.
     ///
     /// # Errors
     /// When the directory cannot be read, or the reserve cannot be released.
@@ -87,7 +91,8 @@ impl DiskSpace {
         Self::measure(dir)
     }
 
-    /// The reserve counts as available, so taking or releasing it does not change the level.
+    /// Classifies the free space. The reserve counts as available, so allocating or releasing it does not change the
+    /// level.
     pub fn level(&self) -> SpaceLevel {
         let tenth = (self.total_bytes / 10).min(MAX_LOW_BYTES);
         let low = tenth.max(4 * self.reserve_size()).max(2 * (self.table_bytes + self.snapshot_bytes()));
@@ -104,7 +109,8 @@ impl DiskSpace {
         self.total_bytes == 0 || self.free_bytes >= self.snapshot_bytes()
     }
 
-    /// Why a snapshot that an operator asks for is refused. Unlike an automatic one it must not use up the reserve.
+    /// Returns the reason to refuse a snapshot that an operator requests, if any. Unlike an automatic snapshot it must
+    /// not use up the reserve.
     pub fn snapshot_refusal(&self) -> Option<String> {
         (self.level() == SpaceLevel::Full || !self.fits_snapshot()).then(|| {
             let needed = format_size(self.snapshot_bytes().max(2 * self.reserve_size()));

@@ -1,7 +1,8 @@
-//! When each step of the log had come to which entry, so that a proposal can be traced after it was answered.
+//! Records when each stage of the log (write, sync, peer acknowledgement, commit, apply) reached which index, so that a
+//! proposal can be traced after it has completed.
 //!
-//! A step covers many entries at a time, and it is noted once for all of them: one push for each write, sync, answer of a peer,
-//! and apply, whether anybody wants a trace or not. Only for a wanted one is it looked up which of them covered its entry.
+//! A stage handles many entries at once and is recorded once for all of them, whether or not a trace is wanted. The
+//! records that cover an entry are looked up only for sampled proposals.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,48 +18,48 @@ use pflex_proto::ids::MdmId;
 
 use super::group::ProposeError;
 
-/// Of each step: what a second of a busy leader has. A proposal that takes longer is traced with what is left.
+/// Records kept per stage: about one second on a busy leader. A slower proposal is traced with those that remain.
 const KEPT: usize = 4_096;
 
-/// The steps of one member's log. Clones share them.
+/// The stage timings of one member's log. Clones share them.
 #[derive(Clone, Default)]
 pub(in crate::raft) struct Steps(Arc<Noted>);
 
 #[derive(Default)]
 struct Noted {
-    /// The log can be read; peers are sent it, and the sync begins.
+    /// The entries are readable; replication and the sync can start.
     written: Milestones,
-    /// It is on this member's disk.
+    /// The entries are durable on this member.
     synced: Milestones,
-    /// It is on theirs.
+    /// The entries are durable on a peer.
     acknowledged: Mutex<BTreeMap<MdmId, Arc<Milestones>>>,
-    /// A majority has it, and it is being applied.
+    /// The entries are committed, and applying them has begun.
     committed: Milestones,
-    /// Whoever waits is answered.
+    /// The entries are applied, and their proposers are about to be answered.
     applied: Milestones,
     took: StepTimes,
 }
 
-/// How long each step took, of all that this member's log has done.
+/// Latency histograms of the stages of this member's log.
 #[derive(Debug, Default)]
 pub struct StepTimes {
-    /// A sync of the disk, for all entries that waited for it.
+    /// Duration of one disk sync, which covers all waiting entries.
     pub sync: Histogram,
-    /// From the moment that an entry was in the log until a majority had it, as this member knows. Of the last entry of each
-    /// batch.
+    /// Time from appending an entry until this member begins to apply it as committed. Measured for the last entry of
+    /// each batch.
     pub commit: Histogram,
-    /// Applying a batch.
+    /// Time to apply one batch.
     pub apply: Histogram,
 }
 
-/// The last entry that was covered, and when. Both only rise.
+/// The last index that a stage covered at each step, with the time. Both increase along the queue.
 #[derive(Default)]
 struct Milestones(Mutex<VecDeque<(u64, Instant)>>);
 
 impl Milestones {
     fn reached(&self, index: u64, at: Instant) {
         let mut noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A new leader may have cut the log back.
+        // A new leader may have truncated the log.
         while noted.back().is_some_and(|(last, _)| *last >= index) {
             noted.pop_back();
         }
@@ -68,7 +69,7 @@ impl Milestones {
         noted.push_back((index, at));
     }
 
-    /// When an entry was covered; none if it was not, or too long ago.
+    /// Returns when the stage reached `index`, or `None` if it has not or the record was evicted.
     fn covering(&self, index: u64) -> Option<Instant> {
         let noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let first = noted.partition_point(|(last, _)| *last < index);
@@ -82,7 +83,7 @@ impl Steps {
         self.0.written.reached(index, Instant::now());
     }
 
-    /// The disk has been synced, which began at `from`; up to this entry, if there is one, the log is on it.
+    /// Records a sync that began at `from`. `index` is the last entry that it made durable, if any.
     pub(in crate::raft) fn synced(&self, index: Option<u64>, from: Instant) {
         let now = Instant::now();
         self.0.took.sync.record(now.duration_since(from));
@@ -98,7 +99,7 @@ impl Steps {
         peer.reached(index, Instant::now());
     }
 
-    /// `from` is when the apply began.
+    /// Records that the entries up to `index` were applied in a batch that began at `from`.
     pub(in crate::raft) fn applied(&self, index: u64, from: Instant) {
         let (now, took) = (Instant::now(), &self.0.took);
         self.0.committed.reached(index, from);
@@ -113,7 +114,7 @@ impl Steps {
         &self.0.took
     }
 
-    /// A proposal was answered, with the index of its entry or with an error. Sends its spans if they are wanted.
+    /// Ends the span of a completed proposal, and emits a child span for each stage if the trace is sampled.
     pub(in crate::raft) fn proposed(&self, span: Started, index: Option<u64>, error: Option<&ProposeError>) {
         if let Some(index) = index.filter(|_| is_wanted(span.context(), span.elapsed(), error.is_some())) {
             self.tell(span.context(), index);
@@ -125,7 +126,8 @@ impl Steps {
     fn tell(&self, proposal: Context, index: u64) {
         let Some(written) = self.0.written.covering(index) else { return };
         let part = |parent: Context, name: &'static str, from: Instant, to: Option<Instant>, attributes| {
-            // Chosen with the proposal, so that a slow one has all its parts however short they are.
+            // Sample the child with its proposal, so that a slow proposal has all its child spans, however short they
+            // are.
             let (context, took) = (parent.child().chosen(), to?.saturating_duration_since(from));
             let (parent, kind) = (Some(parent), Kind::Internal);
             let name = name.into();
@@ -163,7 +165,7 @@ mod tests {
             [1, 3, 4, 7, 8].map(|index| milestones.covering(index)),
             [Some(at(1)), Some(at(1)), Some(at(2)), Some(at(2)), None]
         );
-        // Another leader's entry took the place of the seventh.
+        // A new leader truncated the log and replaced the entries up to 7.
         milestones.reached(5, at(3));
         assert_eq!([5, 6].map(|index| milestones.covering(index)), [Some(at(3)), None]);
     }

@@ -1,12 +1,12 @@
-//! The store of a member that does not run: who the members are, and giving them new addresses.
+//! Offline access to a stopped member's store: lists the members and changes their addresses.
 //!
-//! All hosts of a cluster may move to another network. Then no member finds another under the addresses of the membership, and
-//! without a leader that cannot be changed. So the addresses are replaced in the files of each member, wherever a membership
-//! stands: in the log, in the applied state, in the snapshot.
+//! If all hosts move to another network, the members cannot reach each other at the addresses in the membership, and
+//! without a leader the membership cannot be changed. So the addresses are replaced in each member's files, wherever a
+//! membership is stored: in the log, the applied state and the snapshot.
 //!
-//! This is safe for the quorum: the sets of voters, their ids and their stores stay, as do terms, indexes and votes. A wrong address
-//! costs a vote and never gives one, because each request names the store that it is for (S18). Each of the three is written
-//! whole or not at all, and a crash between them leaves a store that the same command finishes.
+//! This is safe for the quorum: voter sets, ids, store uuids, terms, indexes and votes are unchanged. A wrong address
+//! can lose a vote but never gain one, because each request names its target store (S18). Each of the three is updated
+//! atomically, and after a crash between them the same command completes the change.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -31,16 +31,16 @@ impl StoppedStore {
     /// Opens the store in `dir`.
     ///
     /// # Errors
-    /// When the member runs, or the store is missing, another's or damaged.
+    /// When the member is running, or the store is missing, damaged or belongs to another member.
     pub fn open(dir: &Path, cluster: ClusterId, node: MdmId) -> Result<Self, StoreError> {
         let identity = identity::check(dir, cluster, node)?;
-        // First: its lock says that nobody else has the state open.
+        // Open the log first: its lock ensures that no other process has the state open.
         let log = LogStore::open(dir, identity, FatalHook::default())?;
         let state = StateStore::open(dir, identity, FatalHook::default())?;
         Ok(Self { log, state })
     }
 
-    /// The members as this one would start with them; none if it never heard of a group.
+    /// Returns the membership that this member would start with, which is empty if it never joined a Raft group.
     ///
     /// # Errors
     /// When the log cannot be read.
@@ -50,25 +50,25 @@ impl StoppedStore {
         Ok(membership.nodes().map(|(id, node)| (*id, node.clone())).collect())
     }
 
-    /// Has these members found at these addresses from now on. Members that are not known, or have another store, stay as they are.
+    /// Sets the addresses of `members`. Entries with an unknown id or a different store uuid are ignored.
     ///
     /// # Errors
-    /// When the store cannot be written. To do it again finishes it.
+    /// When the store cannot be written. Repeating the call completes the change.
     pub fn readdress(&mut self, members: &BTreeMap<MdmId, MdmNode>) -> Result<(), StoreError> {
         let change = |membership: &Membership| readdressed(membership, members);
         self.state.readdress(&change)?;
-        // Last: what `members` tells is old until all is done.
+        // Update the log last, so that `Self::members` returns the old addresses until the change is complete.
         self.log.readdress(&change)
     }
 
-    /// What a crash between the two leaves.
+    /// Simulates a crash between updating the state and the log.
     #[cfg(test)]
     pub(super) fn readdress_state_only(&mut self, members: &BTreeMap<MdmId, MdmNode>) -> Result<(), StoreError> {
         self.state.readdress(&|membership| readdressed(membership, members))
     }
 }
 
-/// The same voters and stores under new addresses; none if nothing changes.
+/// Returns `membership` with the new addresses, or `None` if nothing changes.
 fn readdressed(membership: &Membership, members: &BTreeMap<MdmId, MdmNode>) -> Option<Membership> {
     let mut changed = false;
     let nodes: BTreeMap<MdmId, MdmNode> = membership

@@ -19,17 +19,17 @@ pub struct MdmNode {
     pub raft_address: String,
     /// Where its client API listens, `host:port`.
     pub api_address: String,
-    /// The directory that may speak under this id (S18).
+    /// The only store that may act under this member's id (S18).
     pub store: StoreUuid,
 }
 
-/// What the log orders: a command and the log time its leader stamped it with.
+/// The payload of a normal log entry: a command and the log time that the leader stamped it with.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Proposal {
-    /// The leader's log time when it proposed. Proposals race between the stamp and the log, so apply takes the
-    /// larger of this and the time of the entry before.
+    /// The leader's log time when it proposed. Proposals may reach the log out of stamp order, so apply takes the
+    /// larger of this and the previous entry's time.
     pub log_time: LogTime,
-    /// What to do.
+    /// The command to apply.
     pub command: EncodedCommand,
 }
 
@@ -42,15 +42,15 @@ pub struct EncodedCommand {
 }
 
 impl EncodedCommand {
-    /// From the bytes of [`bytes`](Self::bytes).
+    /// Decodes a command from the output of [`bytes`](Self::bytes).
     ///
     /// # Errors
-    /// When they are not those of a command.
+    /// When `bytes` is not a valid command.
     pub fn decode(bytes: Bytes) -> Result<Self, prost::DecodeError> {
         Ok(Self { command: Arc::new(Command::decode(bytes.clone())?), bytes })
     }
 
-    /// What stands in the log and is sent to peers.
+    /// Returns the encoding that is stored in the log and sent to peers.
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -78,7 +78,7 @@ impl PartialEq for EncodedCommand {
 
 impl fmt::Debug for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The command alone: its own `Debug` leaves secrets out (I7), the bytes would not.
+        // Print only the command: its `Debug` omits secrets (I7), which the raw bytes would reveal.
         self.command.fmt(f)
     }
 }
@@ -90,7 +90,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What applying an entry answers; blank and membership entries answer nothing.
+/// The result of applying an entry; `None` for blank and membership entries.
 pub type Reply = Option<Outcome>;
 
 openraft::declare_raft_types!(

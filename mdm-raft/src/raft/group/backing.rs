@@ -1,8 +1,8 @@
-//! Whether a quorum still backs this member as leader.
+//! Check-quorum: whether a quorum still acknowledges this member as leader.
 //!
-//! openraft's leader is one until it hears of a newer term. One whose links to the others are gone never does: the others have
-//! elected somebody else, and it would go on telling servers that they are alive and what time it is. So a member leads, for
-//! everybody but openraft, only while a quorum answers it.
+//! In openraft a leader stays leader until it sees a newer term, which a partitioned leader never does. The others
+//! elect a new leader, while the old one would keep answering SDS heartbeats and issuing log time stamps. So outside
+//! openraft a member counts as leader only while a quorum acknowledges it.
 
 use openraft::{Instant as _, Raft, vote::RaftLeaderId as _};
 use pflex_common::clock::LEADS_UNANSWERED;
@@ -13,23 +13,23 @@ use crate::{
     watch::pick,
 };
 
-/// What openraft's leader has behind it.
+/// This member's leadership state, taking quorum acknowledgements into account.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Backing {
-    /// This member is no leader.
+    /// This member is not the leader.
     Follows,
-    /// It was elected, and nobody has answered it as leader yet: some milliseconds, unless it is cut off already.
+    /// Elected, but not yet acknowledged by a quorum. Lasts a few milliseconds unless the member is already
+    /// partitioned.
     Elected { term: u64 },
-    /// A quorum answered something that it sent less than [`LEADS_UNANSWERED`] ago, and will have been silent for
-    /// longer after `left`.
+    /// A quorum acknowledged a message sent less than [`LEADS_UNANSWERED`] ago. That period ends after `left`.
     Answered { term: u64, left: std::time::Duration },
-    /// No quorum answers any more: others may have elected another leader.
+    /// The quorum was lost, so the others may have elected another leader.
     Deserted { term: u64 },
 }
 
 impl Backing {
     pub(super) fn of(raft: &Raft<TypeConfig, StateStore>) -> Self {
-        // In this order: the answers are those of this leadership or of none.
+        // Read the role before the acknowledgement time, so that the latter cannot belong to an earlier leadership.
         let (leads, term, alone) = pick(&raft.server_metrics(), |seen| {
             let voters = seen.membership_config.membership().get_joint_config();
             let alone = voters.iter().all(|voters| voters.iter().eq([&seen.id]));
@@ -51,7 +51,7 @@ impl Backing {
 }
 
 impl Group {
-    /// The term in which this member leads and has a quorum behind it, at this instant.
+    /// Returns the current term if this member is the leader and a quorum acknowledges it.
     pub fn leads(&self) -> Option<u64> {
         match Backing::of(&self.0.raft) {
             Backing::Answered { term, .. } => Some(term),
@@ -59,14 +59,14 @@ impl Group {
         }
     }
 
-    /// Whether an entry of `term` is applied here, and with it everything that earlier leaders acknowledged.
+    /// Whether an entry of `term` or later is applied here, and with it everything that earlier leaders acknowledged.
     pub fn has_applied_term(&self, term: u64) -> bool {
         let applied = pick(&self.0.raft.data_metrics(), |seen| seen.last_applied);
         applied.is_some_and(|applied| applied.committed_leader_id().term >= term)
     }
 
-    /// The term in which this member led until no quorum answered it any more. Whatever it is asked now would wait in vain, while
-    /// another leader may be there already.
+    /// Returns the term if this member is a leader that has lost its quorum. Requests should then fail fast: they would
+    /// only time out, and another leader may already exist.
     pub(super) fn deserted(&self) -> Option<u64> {
         match Backing::of(&self.0.raft) {
             Backing::Deserted { term } => Some(term),

@@ -1,4 +1,4 @@
-//! Reading the whole state out, and building snapshots when somebody asks.
+//! Backups of the state, and Raft snapshots on demand.
 
 use std::{io, time::Duration};
 
@@ -7,22 +7,22 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use super::Group;
 use crate::raft::error::StoreError;
 
-/// A snapshot of the largest cluster takes seconds; the disk may be busy.
+/// Timeout for building a snapshot. The largest cluster takes seconds, but the disk may be busy.
 const BUILD: Duration = Duration::from_secs(60);
 
 impl Group {
-    /// Writes a backup of everything applied here so far; returns how many rows it has. Blocks: not for async code. Call
-    /// [`read_barrier`](Self::read_barrier) before, or it may lack what others were told is done.
+    /// Writes a backup of the applied state and returns its row count. Blocks, so do not call it from async code. Call
+    /// [`read_barrier`](Self::read_barrier) first, or the backup may lack acknowledged commands.
     ///
     /// # Errors
-    /// When the store cannot be read, or `to` takes no more.
+    /// When the store cannot be read, or writing to `to` fails.
     pub fn back_up(&self, to: impl io::Write, wall_time_ms: u64) -> Result<u64, StoreError> {
         let (_, generation) = self.read_stale(|state| state.cluster().map(|cluster| cluster.generation));
         self.0.shared.database().back_up(to, generation.unwrap_or_default(), wall_time_ms)
     }
 
-    /// Builds a snapshot that covers everything applied until now. Returns its last index and size, or nothing when it is
-    /// not there in time.
+    /// Builds a snapshot that covers everything applied so far. Returns its last index and size, or `None` on timeout
+    /// or if Raft has stopped.
     pub async fn snapshot_now(&self) -> Option<(u64, u64)> {
         let goal = self.status().applied.map_or(0, |applied| applied.index);
         let mut metrics = self.0.raft.metrics();

@@ -1,8 +1,9 @@
 //! Hands proposals to openraft in batches.
 //!
-//! A round of the log costs every member a message, a sync and several context switches, whether it has one entry or hundreds.
-//! openraft starts a round for whatever has arrived, so under load most rounds are small. Here proposals that arrive during a
-//! round wait for its end and form the next one. A proposal that finds the log idle does not wait.
+//! A replication round costs every member a message, a sync and several context switches, whether it has one entry or
+//! hundreds. openraft starts a round for whatever has arrived, so under load most rounds are small. Here, proposals
+//! that arrive during a round wait for it to finish and form the next batch. A proposal that finds the log idle does
+//! not wait.
 
 use std::time::Duration;
 
@@ -20,12 +21,12 @@ use crate::raft::{
     types::{Proposal, TypeConfig},
 };
 
-/// The longest wait for the round before. Rounds overlap when they take longer, as with slow disks or distant members.
+/// The longest wait for the previous round. Slower rounds overlap, as with slow disks or distant members.
 const LONGEST_WAIT: Duration = Duration::from_millis(5);
 
 type Queued = (Proposal, oneshot::Sender<WriteResult<TypeConfig>>);
 
-/// The queue before the log. Its task ends when this is dropped.
+/// The sending end of the proposal queue. The batching task ends when this is dropped.
 pub(super) struct Batcher(mpsc::Sender<Queued>);
 
 impl Batcher {
@@ -35,7 +36,7 @@ impl Batcher {
         Self(sender)
     }
 
-    /// What became of the proposal; `None` if Raft stopped without an answer.
+    /// Submits a proposal and returns its result, or `None` if Raft stopped without answering.
     pub(super) async fn write(&self, proposal: Proposal) -> Option<WriteResult<TypeConfig>> {
         let (sender, result) = oneshot::channel();
         self.0.send((proposal, sender)).await.ok()?;
@@ -47,7 +48,7 @@ async fn run(raft: Raft<TypeConfig, StateStore>, mut queue: mpsc::Receiver<Queue
     let mut round: Option<JoinHandle<()>> = None;
     while let Some(first) = queue.recv().await {
         if let Some(round) = round.take() {
-            // After a timeout that round goes on, and still answers its callers.
+            // After a timeout the previous round keeps running and still answers its callers.
             drop(tokio::time::timeout(LONGEST_WAIT, round).await);
         }
         let others = std::iter::from_fn(|| queue.try_recv().ok());

@@ -1,4 +1,4 @@
-//! How a member runs: who it is, where it listens, and openraft's settings.
+//! A member's configuration: identity, listen address, and openraft's settings.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,24 +9,24 @@ use super::propose::PROPOSALS;
 use crate::raft::{fatal::FatalHook, network::links::Links};
 
 const HEARTBEAT_MS: u64 = 100;
-/// openraft adds a lease of the longest election timeout before it counts one of these, so a dead leader is replaced
-/// 800 to 1,000 ms after its last heartbeat. With 500 to 800 it took up to 1.6 s, measured, and a client that must be
-/// served within 2 s needs some of that for its own retries.
+/// openraft waits for a leader lease, as long as the maximum election timeout, before the election timeout starts. So a
+/// dead leader is replaced 800 to 1,000 ms after its last heartbeat. Timeouts of 500 to 800 ms measured up to 1.6 s,
+/// which leaves too little time for the retries of a client that must be served within 2 s.
 const ELECTION_MIN_MS: u64 = 300;
 const ELECTION_MAX_MS: u64 = 500;
 /// A leader that lost its quorum falls silent for this long at a time, so that its followers may elect. Must be above
 /// twice the longest election timeout.
 const QUORUM_LOSS_PROBE_MS: u64 = 2_000;
 const INSTALL_SNAPSHOT_MS: u64 = 10 * 60 * 1_000;
-/// A snapshot flushes every table, and a busy group should not do that each second. The price is a longer log, which a start
-/// checks whole. It applies only what `state.db` lacks.
+/// A snapshot flushes every table, which a busy cluster should not do every second. The price is a longer log: startup
+/// verifies all of it, but applies only what `state.db` lacks.
 const SNAPSHOT_AFTER_ENTRIES: u64 = 50_000;
-/// The most entries before a snapshot that stay in the log.
+/// Maximum number of entries kept in the log although a snapshot covers them.
 const KEPT_ENTRIES: u64 = 5_000;
-/// Proposals openraft holds; `PROPOSALS` bounds them before.
+/// Capacity of openraft's request queue. `PROPOSALS` is the tighter limit.
 const API_QUEUE: u64 = 8_192;
 
-/// How a member runs.
+/// The configuration of one Raft member.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
     /// The cluster the store must belong to.
@@ -37,22 +37,22 @@ pub struct GroupConfig {
     pub listen: SocketAddr,
     /// Entries between two snapshots. Up to half as many stay in the log for members that lag a little.
     pub snapshot_after: u64,
-    /// Proposals in flight at a time.
+    /// Maximum number of proposals in flight.
     pub proposals: usize,
-    /// How long a proposal is waited for; after that its outcome is unknown.
+    /// Timeout of a proposal. After it the outcome is unknown.
     pub propose_timeout: Duration,
-    /// How long a linearizable read is waited for.
+    /// Timeout of a linearizable read.
     pub read_timeout: Duration,
-    /// What happens when the store fails.
+    /// Called when the store fails.
     pub fatal: FatalHook,
-    /// The seam for fault injection.
+    /// Hooks for fault injection.
     pub links: Links,
     /// Added to the election timeouts, by tests whose leader must outlast a stall of the machine.
     pub extra_election_ms: u64,
 }
 
 impl GroupConfig {
-    /// The usual settings.
+    /// Returns the default settings.
     pub fn new(cluster: ClusterId, node: MdmId, listen: SocketAddr) -> Self {
         Self {
             cluster,
@@ -77,7 +77,7 @@ impl GroupConfig {
             election_timeout_max: ELECTION_MAX_MS + self.extra_election_ms,
             enable_pre_vote: Some(true),
             quorum_loss_probe_interval: Some(QUORUM_LOSS_PROBE_MS + 2 * self.extra_election_ms),
-            // A restarted leader is elected like anybody else: it may have lost its unsynced `committed`.
+            // A restarted leader must win a new election, because it may have lost its unsynced `committed`.
             enable_leader_restore: Some(false),
             install_snapshot_timeout: INSTALL_SNAPSHOT_MS,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
@@ -86,9 +86,10 @@ impl GroupConfig {
             // Above the snapshot threshold, or a snapshot sent would be behind by the time it arrives.
             replication_lag_threshold: self.snapshot_after * 2,
             api_channel_size: Some(API_QUEUE),
-            // A host may be reset to a snapshot of before while the leader runs. Its log is filled again.
+            // A follower's host may be rolled back to an earlier disk image while the leader runs. The leader then
+            // resends the log.
             allow_log_reversion: Some(true),
-            // A member that comes back should catch up soon; a dead one need not be asked often.
+            // A returning member should catch up soon, while a dead one need not be retried often.
             backoff: "50ms ..500ms".into(),
             ..openraft::Config::default()
         };

@@ -1,5 +1,5 @@
-//! When this member asks for votes: not while it is removed, and not while it returns and may have forgotten entries that it
-//! acknowledged (`network::returning`).
+//! Decides when this member may start elections: not after its removal from the Raft group, and not during the rollback
+//! check after startup, while it may lack entries that it acknowledged (`network::returning`).
 
 use std::time::{Duration, Instant};
 
@@ -20,21 +20,21 @@ use crate::{
     watch::pick,
 };
 
-/// Between two looks at a member that returns.
+/// Poll interval during the rollback check.
 const LOOK: Duration = Duration::from_millis(50);
-/// Between two rounds of asking the others what they have.
+/// Interval between queries for the other voters' last log index.
 const ASK: Duration = Duration::from_secs(1);
-/// What each of them has for its answer.
+/// Timeout of each such query.
 const ANSWER: Duration = Duration::from_millis(500);
 
-/// Who decides it.
+/// The task that enables and disables this member's elections.
 pub(super) struct Elections {
     raft: Raft<TypeConfig, StateStore>,
     shared: SharedState,
     told: Told,
     returning: Returning,
     peers: PeerFactory,
-    /// When the others were last asked what they have.
+    /// When the other voters were last queried.
     asked: Option<Instant>,
 }
 
@@ -48,8 +48,8 @@ impl Elections {
         Self { raft, shared, told, returning, peers, asked: None }
     }
 
-    /// Allows elections and forbids them until `stop`. Pre-vote keeps a member that may not be elected from disturbing the others
-    /// even so; this keeps it from asking.
+    /// Enables and disables elections until `stop`. Pre-vote already keeps an ineligible member from disrupting the
+    /// others; this also keeps it from sending vote requests.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut told = self.told.watch();
         let mut removed = false;
@@ -66,7 +66,7 @@ impl Elections {
             removed = removed_at.is_some();
             let waits = self.waits().await;
             self.raft.runtime_config().elect(!removed && !waits);
-            // Only `waits` ends it.
+            // Only `waits` ends the rollback check, so poll until it has.
             let look = async {
                 match self.returning.is_over() {
                     true => std::future::pending().await,
@@ -81,7 +81,8 @@ impl Elections {
         }
     }
 
-    /// Whether this member returns, and others may know better.
+    /// Whether elections must wait because this member's log may have been rolled back. Ends the rollback check once
+    /// that is settled.
     async fn waits(&mut self) -> bool {
         if self.returning.is_over() {
             return false;
@@ -99,7 +100,7 @@ impl Elections {
         if self.asked.is_some_and(|asked| now.duration_since(asked) < ASK) {
             return true;
         }
-        // A member that has just joined has no log yet, and nothing is wrong with it.
+        // A member that has just joined has no log yet, which is not an error.
         if self.asked.is_none() && seen.last_log_index.is_some() {
             tracing::error!(
                 "the files of this MDM are older than the cluster: they end with log entry {}, and others followed the cluster to \
@@ -116,7 +117,7 @@ impl Elections {
         hope
     }
 
-    /// The storage servers that should be there; one, if all were lost.
+    /// Returns the number of SDSs expected to call: those that are alive, and at least one if any is registered.
     fn servers(&self) -> usize {
         let (_, servers) = self.shared.read(|state| {
             let registered = state.all_sds().any(|sds| sds.registration.is_some());
@@ -125,12 +126,13 @@ impl Elections {
         servers
     }
 
-    /// Whether another voter has this entry, or does not answer.
+    /// Whether another voter has log entry `entry` or does not answer.
     async fn another_may_have(&mut self, seen: &RaftMetrics<TypeConfig>, entry: u64) -> bool {
         let membership = seen.membership_config.membership();
         let others: Vec<_> = membership.voter_ids().filter(|id| *id != seen.id).collect();
         if others.is_empty() {
-            // Openraft has not reported yet; or these files are of a time when the cluster had one MDM, and it may have more by now.
+            // Either openraft has not published metrics yet, or these files date from a single-MDM cluster that may
+            // have grown since.
             return true;
         }
         for id in others {

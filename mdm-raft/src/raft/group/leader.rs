@@ -1,4 +1,5 @@
-//! Who leads and who belongs to the group, as values to wait on. Copied out of openraft's metrics, whose borrow would block its core.
+//! Watchable views of the leader and the membership. They are copied out of openraft's metrics, because borrowing those
+//! blocks its core task.
 
 use openraft::{Raft, async_runtime::watch::WatchReceiver as _, vote::RaftLeaderId as _};
 use pflex_proto::ids::MdmId;
@@ -13,7 +14,7 @@ use crate::{
 
 type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 
-/// A leader and where its clients go.
+/// A leader's id and client address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaderInfo {
     /// The member.
@@ -22,30 +23,30 @@ pub struct LeaderInfo {
     pub api_address: String,
 }
 
-/// Who leads, as one member knows it.
+/// The current leader, as one member knows it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LeaderView {
-    /// The newest term heard of.
+    /// The highest term seen.
     pub term: u64,
-    /// Its leader, once known; never this member while no quorum answers it.
+    /// That term's leader, once known. This member is named only while a quorum acknowledges it.
     pub leader: Option<LeaderInfo>,
-    /// Whether that is this member, with a quorum that answers it.
+    /// Whether this member is the leader and a quorum acknowledges it.
     pub leading: bool,
-    /// In how many terms this process has known a leader.
+    /// Number of terms in which this process has seen a leader.
     pub leaderships: u64,
 }
 
-/// Where clients find the voters, as one member knows it.
+/// The voters' client addresses, as one member knows them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Members {
-    /// Index of the log entry that made them so: a later membership has a higher one.
+    /// Index of the membership's log entry. A later membership has a higher index.
     pub as_of: u64,
-    /// The client API of every voter; of both sets during a change.
+    /// The client API address of every voter; of both voter sets during joint consensus.
     pub apis: Vec<String>,
 }
 
-/// Keeps both views up to date on the Raft runtime until Raft ends. If nobody asked it to end, the process must: openraft
-/// stops its core on any storage error, and a member without one only looks alive.
+/// Spawns a task that updates both views until Raft ends, and calls `fatal` if that end was not requested. openraft
+/// stops its core task on any storage error, and the process would otherwise only appear to be alive.
 pub(super) fn watch(
     raft: &Raft<TypeConfig, StateStore>,
     runtime: &Handle,
@@ -87,7 +88,7 @@ pub(super) fn watch(
                 match backing {
                     Backing::Follows => std::future::pending().await,
                     Backing::Answered { left, .. } => tokio::time::sleep(left).await,
-                    // An error is that of `metrics`, too.
+                    // If this channel closes, so does `metrics`, which is handled below.
                     Backing::Elected { .. } | Backing::Deserted { .. } => drop(answers.changed().await),
                 }
             };
@@ -96,7 +97,7 @@ pub(super) fn watch(
                 () = other_backing => Ok(()),
             };
             if changed.is_err() {
-                // Raft ended: nobody leads here any more.
+                // Raft has ended: publish that no leader is known.
                 sender.send_modify(|current| *current = LeaderView { leader: None, leading: false, ..*current });
                 let end = pick(&all, |seen| seen.running_state.clone());
                 if !stop.is_cancelled() {

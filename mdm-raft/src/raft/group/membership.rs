@@ -1,4 +1,4 @@
-//! The members: the first ones, changes online, handing leadership over, and how they all do.
+//! Raft membership: bootstrap, online changes, leadership transfer, and status.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,30 +21,30 @@ use crate::{
     watch::pick,
 };
 
-/// Two entries through a quorum; without one the caller should know soon.
+/// A change commits two entries. Without a quorum the caller should get an error soon.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the membership was not changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// Ask the leader.
+    /// This member is not the leader; retry at the leader.
     #[error("this MDM does not lead (term {term})")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<LeaderInfo>,
-        /// The newest term heard of.
+        /// The highest term seen.
         term: u64,
     },
-    /// An earlier change, perhaps of an earlier leader, is not committed yet: ask again in a moment.
+    /// An earlier change, possibly of an earlier leader, is not committed yet; retry shortly.
     #[error("an earlier change of the membership is not committed yet")]
     Busy,
-    /// Cannot be, now or at all.
+    /// The change is invalid, at least in the current state.
     #[error("the membership was not changed: {reason}")]
     Refused {
-        /// Why.
+        /// Why it was refused.
         reason: String,
     },
-    /// May have been changed.
+    /// The change may or may not have taken effect.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
         /// What happened.
@@ -52,31 +52,31 @@ pub enum MembershipError {
     },
 }
 
-/// What a member is to the group.
+/// A member's Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
     /// Gets the log, does not vote.
     Learner,
     /// Votes and follows.
     Follower,
-    /// Asks to be elected.
+    /// Is running an election.
     Candidate,
-    /// Leads.
+    /// Is the leader.
     Leader,
-    /// Stopped.
+    /// Has shut down.
     Stopped,
 }
 
-/// How a member and, as far as it knows, the group does.
+/// The status of a member, and its view of the Raft group.
 #[derive(Clone, Debug)]
 pub struct GroupStatus {
     /// This member.
     pub id: MdmId,
-    /// What it is now.
+    /// Its current role.
     pub role: Role,
-    /// The newest term it heard of.
+    /// The highest term it has seen.
     pub term: u64,
-    /// Who leads.
+    /// The leader, if known.
     pub leader: Option<MdmId>,
     /// Index of its last log entry.
     pub last_log: Option<u64>,
@@ -86,20 +86,20 @@ pub struct GroupStatus {
     pub applied: Option<LogId>,
     /// The last entry its snapshot covers.
     pub snapshot: Option<LogId>,
-    /// The last entry cut from its log.
+    /// The last entry purged from its log.
     pub purged: Option<LogId>,
-    /// Who votes; two sets during a change.
+    /// The voters; two sets during joint consensus.
     pub voters: Vec<BTreeSet<MdmId>>,
     /// All members, voting or not.
     pub members: BTreeMap<MdmId, MdmNode>,
-    /// On the leader: how far each member's log is.
+    /// On the leader: the last entry replicated to each member.
     pub matched: BTreeMap<MdmId, Option<LogId>>,
-    /// Why it does not run any more.
+    /// The fatal error, if Raft has stopped.
     pub failed: Option<String>,
 }
 
 impl Group {
-    /// Makes the first members, once in a cluster's life and on one member only.
+    /// Sets the initial membership. Call it once per cluster, on one member only.
     ///
     /// # Errors
     /// When the group has members already, or this one is not among them.
@@ -111,7 +111,7 @@ impl Group {
         })
     }
 
-    /// Whether the group ever got members, as this store knows.
+    /// Whether this store has an initialised membership.
     ///
     /// # Errors
     /// When Raft stopped.
@@ -119,7 +119,7 @@ impl Group {
         self.0.raft.is_initialized().await.map_err(|fatal| ended(&fatal))
     }
 
-    /// How the members know this one; none if it is no member, as far as this store knows, or Raft stopped.
+    /// Returns the membership's entry for `id`, or `None` if `id` is not a member here or Raft has stopped.
     pub async fn member(&self, id: MdmId) -> Option<MdmNode> {
         let known = self
             .0
@@ -128,8 +128,8 @@ impl Group {
         known.await.ok().flatten()
     }
 
-    /// Adds a member that gets the log but does not vote. With `catch_up`, returns once it has almost all of the log, or
-    /// after that time with `Unknown`; it stays a learner then and goes on catching up.
+    /// Adds a learner. With `catch_up`, waits until the learner has almost all of the log. If that times out the result
+    /// is `Unknown`, and the learner remains and keeps catching up.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -164,13 +164,13 @@ impl Group {
         changed.map(drop).map_err(|error| self.unchanged(error))
     }
 
-    /// Whether the voters are being changed by a call to this member.
+    /// Whether a `change_voters` call is in progress on this member.
     pub(super) fn is_changing(&self) -> bool {
         self.0.changes.load(Ordering::Relaxed) > 0
     }
 
-    /// Finishes a change that an earlier leader left half done: between two sets of voters both are needed. Does nothing
-    /// when there is none. A leader does it by itself after a while (`group/settle.rs`).
+    /// Completes a voter change that was left in joint consensus, if there is one. The leader also does this
+    /// automatically after a delay (`group/settle.rs`).
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -181,8 +181,8 @@ impl Group {
         }
     }
 
-    /// Waits until a member has all but `lag` of the entries that there are now, or until the time is over; returns how many of
-    /// them it lacks. Later ones do not count: under load every member is a batch or two behind.
+    /// Waits up to `most` until member `id` is within `lag` entries of the log's current end, and returns how many it
+    /// still lacks. Later entries do not count, because under load every member is a batch or two behind.
     pub async fn wait_for_log(&self, id: MdmId, lag: u64, most: Duration) -> u64 {
         let mut metrics = self.0.raft.metrics();
         let goal = self.status().last_log.unwrap_or(0);
@@ -202,7 +202,7 @@ impl Group {
         lacks(self)
     }
 
-    /// Asks `to` to take over. It did once [`leader`](Self::leader) says so.
+    /// Starts a leadership transfer to `to`. Watch [`leader`](Self::leader) for its completion.
     ///
     /// # Errors
     /// When Raft stopped.
@@ -210,7 +210,7 @@ impl Group {
         self.0.raft.trigger().transfer_leader(to).await.map_err(|fatal| ended(&fatal))
     }
 
-    /// Builds a snapshot now, beside the ones the log's growth causes.
+    /// Triggers a snapshot, in addition to those that log growth triggers.
     ///
     /// # Errors
     /// When Raft stopped.
@@ -218,7 +218,7 @@ impl Group {
         self.0.raft.trigger().snapshot().await.map_err(|fatal| ended(&fatal))
     }
 
-    /// How this member does.
+    /// Returns this member's status.
     pub fn status(&self) -> GroupStatus {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config.membership();
@@ -239,15 +239,15 @@ impl Group {
         }
     }
 
-    /// How long this member has known nothing of a working quorum: no leader's message, or, on a leader, no answers of a
-    /// majority. What it has applied may be as old.
+    /// Returns the time since the last contact with a quorum: a leader's message or, on the leader, a majority's
+    /// acknowledgement. The applied state may be stale by that much.
     pub fn silence(&self) -> Duration {
         let now = Instant::now();
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         if seen.state.is_leader() {
             let voters = seen.membership_config.membership().get_joint_config();
             if voters.iter().all(|voters| voters.iter().eq([&seen.id])) {
-                // Alone it is its own majority.
+                // A sole voter is its own majority.
                 self.0.heard.note(now);
             } else if let Some(at) = seen.last_quorum_acked.and_then(|acked| now.checked_sub(acked.elapsed())) {
                 self.0.heard.note(at);
@@ -256,7 +256,8 @@ impl Group {
         self.0.heard.silence(now)
     }
 
-    /// On the leader: how long ago each of the others answered it; none if it never did since this one leads.
+    /// On the leader: returns the time since each other member last answered, or `None` if it has not answered in this
+    /// leadership.
     pub fn silence_of_others(&self) -> BTreeMap<MdmId, Option<Duration>> {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let others = seen.heartbeat.unwrap_or_default().into_iter().filter(|(id, _)| *id != seen.id);
@@ -281,7 +282,7 @@ impl Group {
     }
 }
 
-/// A change being carried out, until it is dropped.
+/// Guard that counts a voter change as in progress until it is dropped.
 struct Changing<'a>(&'a AtomicUsize);
 
 impl<'a> Changing<'a> {

@@ -1,4 +1,4 @@
-//! The handle on one member of the group: everything the rest of the MDM needs of Raft.
+//! The handle to the local Raft member: the interface that the rest of the MDM uses.
 //!
 //! Raft runs on its own small tokio runtime, so that API traffic never delays a heartbeat; the handle may be used from
 //! any runtime.
@@ -61,7 +61,7 @@ use crate::{
     watch::Watched,
 };
 
-/// One member of the group. Clones share it.
+/// The local member of the Raft group. Clones share it.
 #[derive(Clone)]
 pub struct Group(Arc<Inner>);
 
@@ -82,12 +82,12 @@ struct Inner {
     steps: Steps,
     proposals: Semaphore,
     batcher: batcher::Batcher,
-    /// The last term in which this member led and gave its leadership a mark.
+    /// The last term in which this member, as leader, committed its leadership marker (S18).
     begun: AtomicU64,
-    /// Held while it does.
+    /// Held while the leadership marker is being proposed.
     beginning: tokio::sync::Mutex<()>,
     log_at_start: u64,
-    /// Changes of the voters that are being carried out here.
+    /// Number of voter changes in progress on this member.
     changes: AtomicUsize,
     server: Mutex<Option<JoinHandle<()>>>,
     stop: CancellationToken,
@@ -95,8 +95,8 @@ struct Inner {
 }
 
 impl Group {
-    /// Makes an empty store in `dir`, which must hold none. To be done once in a member's life: a member whose store is
-    /// lost gets a new id.
+    /// Creates an empty store in `dir`, which must not hold one. Call it only once per member: a member that loses its
+    /// store must rejoin under a new id.
     ///
     /// # Errors
     /// When there is a store already, or the directory cannot be written.
@@ -104,8 +104,8 @@ impl Group {
         open::create_store(dir, identity)
     }
 
-    /// Makes the store of the only member of a group that begins with `state`, restored from a backup (S19). `term` and
-    /// `index` are those of the last entry the backup covers.
+    /// Creates the store of a single-member Raft group whose initial state is `restored` from a backup (S19). `term`
+    /// and `index` identify the last entry that the backup covers.
     ///
     /// # Errors
     /// When there is a store already, or the directory cannot be written.
@@ -134,40 +134,41 @@ impl Group {
         open::refuse_existing(dir)
     }
 
-    /// Opens the store in `dir`, replays what the state lacks, and takes part in the group.
+    /// Opens the store in `dir`, replays the entries that the state lacks, and starts the member.
     ///
     /// # Errors
-    /// When the store is missing, another's, damaged or in use, or the Raft port is taken.
+    /// When the store is missing, belongs to another member, is damaged or in use, or the Raft port is taken.
     pub async fn open(dir: &Path, config: GroupConfig) -> Result<Self, OpenError> {
         open::open(dir, config).await
     }
 
-    /// Who this member is, and by which store.
+    /// Returns this member's cluster, id and store uuid.
     pub fn identity(&self) -> StoreIdentity {
         self.0.identity
     }
 
-    /// Where the Raft port really is, when the configuration left the port to the system.
+    /// Returns the bound address of the Raft port, which is useful when the configured port is 0.
     pub fn raft_address(&self) -> std::net::SocketAddr {
         self.0.listening
     }
 
-    /// Who leads, as this member knows it; changes with every election.
+    /// Returns a watch on the current leader, as this member knows it.
     pub fn leader(&self) -> Watched<LeaderView> {
         self.0.leader.clone()
     }
 
-    /// Where clients find the members, as this member knows it; changes with every change of the membership.
+    /// Returns a watch on the voters' client addresses, as this member knows them.
     pub fn members(&self) -> Watched<Members> {
         self.0.members.clone()
     }
 
-    /// The changes of every command applied from now on; a subscriber that falls far behind is told so and lists again.
+    /// Subscribes to the map changes of commands applied from now on. A subscriber that falls far behind gets a lag
+    /// error and must relist.
     pub fn subscribe(&self) -> broadcast::Receiver<Committed> {
         self.0.shared.subscribe()
     }
 
-    /// No command after this one that was answered here has changed the map.
+    /// Returns a revision after which no command answered by this member has changed the cluster map.
     pub fn map_revision(&self) -> Revision {
         self.0.shared.map_revision()
     }
@@ -177,15 +178,15 @@ impl Group {
         self.0.shared.read(f)
     }
 
-    /// Log time now, as this member would stamp it.
+    /// Returns the current log time, as this member would stamp it.
     pub fn log_time(&self) -> LogTime {
         self.0.shared.log_time()
     }
 
-    /// From now on log time is not behind what an SDS has counted.
+    /// Advances log time to at least `heard`, the value reported by an SDS.
     ///
     /// # Errors
-    /// When that is further ahead than an outage can explain.
+    /// When `heard` is further ahead than an outage can explain.
     pub fn catch_up(&self, heard: LogTime) -> Result<(), TooFarAhead> {
         self.0.shared.catch_up(heard)
     }
@@ -195,33 +196,34 @@ impl Group {
         self.0.shared.generation()
     }
 
-    /// Whether this member has started and knows no leader yet: its files may be older than the cluster, and it must
-    /// [`hear`](Self::hear) of that (`network::returning`).
+    /// Whether the rollback check after startup is still running (`network::returning`). While it is, pass callers'
+    /// revisions to [`hear`](Self::hear), which reveals whether this member's files are stale.
     pub fn returns(&self) -> bool {
         !self.0.returning.is_over()
     }
 
-    /// A caller has followed the cluster to this revision, of its present generation.
+    /// Records that `caller` has seen revision `followed` of the current cluster generation.
     pub fn hear(&self, caller: &str, followed: Revision) {
         self.0.returning.hear(caller, followed.get());
     }
 
-    /// The last log entry that this member had when its process began.
+    /// Returns the index of this member's last log entry at startup.
     pub fn log_at_start(&self) -> u64 {
         self.0.log_at_start
     }
 
-    /// The committed log entry that this member lacks since it returned, while another member may have it.
+    /// During the rollback check, returns the index of a committed entry that this member lacks and another member may
+    /// have.
     pub fn lacks_since_return(&self) -> Option<u64> {
         self.0.returning.lacks(self.status().last_log)
     }
 
-    /// How long the steps of the log took.
+    /// Returns the latency histograms of sync, commit and apply.
     pub fn step_times(&self) -> &StepTimes {
         self.0.steps.took()
     }
 
-    /// How well the log's group commit groups.
+    /// Returns the counts of log writes and syncs, which show how well group commit batches.
     pub fn sync_count(&self) -> SyncCount {
         self.0.syncs.get()
     }

@@ -1,4 +1,4 @@
-//! Making a store, and starting a member on it.
+//! Creating a store, and starting a member on it.
 
 use std::{
     io,
@@ -26,38 +26,39 @@ use crate::raft::{
     state_store::StateStore,
 };
 
-/// Raft does little work of its own; disk waits are on the flush thread, and what takes long gives the thread away
-/// (`state_store::machine`). With two, the steps of one write wake one another across threads: half as many context
-/// switches again and a sixth more CPU for a single write. `network::stream` relies on there being one.
+/// One thread suffices: the flush thread does the disk waits, and long work uses `block_in_place`
+/// (`state_store::machine`). With two threads, the steps of a write wake each other across threads, which costs 50 %
+/// more context switches and a sixth more CPU for a single write. `network::stream` relies on there being one thread.
 const RAFT_THREADS: usize = 1;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// openraft has one append, a vote and a hand-over under way with each peer.
+/// openraft has at most one append, one vote and one leadership transfer in flight per peer.
 const REQUESTS_PER_CONNECTION: usize = 16;
-/// Requests that a peer gave up while this process was frozen, found when it thaws; h2 takes more than 20 such for an
-/// attack and ends the connection. Peers end a connection after seconds of silence, long before they get this far.
+/// Limit on requests that a peer cancelled while this process was paused. h2 treats more than 20 as a rapid-reset
+/// attack and closes the connection. Peers disconnect after seconds of silence, long before reaching this limit.
 const GIVEN_UP_WHILE_FROZEN: usize = 1_024;
 
-/// Each of six others has a handful: far more than that, so that peers find a place beside whoever else knocks.
+/// Up to six peers need a few connections each. The limit is far higher, so that unrelated connections cannot lock
+/// peers out.
 const PEERS: ConnectionLimits = ConnectionLimits::of(1_024);
 
 /// Why a member does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The store.
+    /// The store could not be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The Raft port.
+    /// The Raft port could not be bound.
     #[error("cannot listen on {address} for Raft peers; is another process using the port?")]
     Listen {
-        /// The address asked for.
+        /// The configured address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// Settings that contradict one another.
     #[error("the Raft settings contradict one another")]
     Config(#[from] openraft::ConfigError),
-    /// No runtime.
+    /// The Raft runtime could not be created.
     #[error("cannot start the Raft threads")]
     Runtime(#[source] io::Error),
     /// openraft refused the stores.
@@ -69,14 +70,14 @@ pub(super) fn create_store(dir: &Path, identity: StoreIdentity) -> Result<(), St
     refuse_existing(dir)?;
     durable::make_dir(dir).map_err(StoreError::io("create", dir))?;
     durable::make_private(dir);
-    // Until the second write nothing of this store was ever heard of, so a crash in between starts over.
+    // The store is not used before it is marked `Ready`, so after a crash in between it can be created again.
     identity::write(dir, identity, Phase::Creating)?;
     LogStore::create(dir, identity)?;
     StateStore::create(dir, identity)?;
     identity::write(dir, identity, Phase::Ready)
 }
 
-/// A directory with a store in it is never emptied to make room.
+/// Fails if `dir` holds a store, which must never be overwritten.
 pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
     if let Some((_, Phase::Ready)) = identity::read(dir)? {
         return Err(StoreError::Exists { dir: dir.into() });
@@ -84,7 +85,7 @@ pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
     let without_header =
         identity::read(dir)?.is_none() && ["raft.db", "CURRENT_STATE"].iter().any(|part| dir.join(part).exists());
     if without_header {
-        // Never emptied to make room: it may be the store of a member whose header was lost.
+        // This may be the store of a member whose `STORE` file was lost.
         let what = "it holds a store whose STORE file is gone".to_owned();
         return Err(StoreError::Damaged { path: dir.into(), what });
     }
@@ -93,7 +94,7 @@ pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
 
 pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenError> {
     let identity = identity::check(dir, config.cluster, config.node)?;
-    // Stores of earlier builds were everybody's to read.
+    // Earlier builds created world-readable stores.
     durable::make_private(dir);
     let runtime = Starting(Some(build_runtime().map_err(OpenError::Runtime)?));
 
@@ -105,7 +106,8 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let (log, state) = joined(runtime.handle().spawn_blocking({
         let (dir, fatal, links) = (dir.to_path_buf(), config.fatal.clone(), config.links.clone());
         move || -> Result<_, StoreError> {
-            // Opening writes, so a full file system needs the reserve first. A real fault shows in the next line.
+            // Opening writes, so release the reserve first if the file system is full. A real fault shows up in the
+            // open below.
             if DiskSpace::measure(&dir).is_ok_and(|space| space.level() == SpaceLevel::Full) {
                 drop(DiskSpace::adjust_reserve(&dir));
             }
@@ -119,7 +121,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let log_at_start = log_at_start.last_log_id.map_or(0, |last| last.index);
     let (shared, snapshots, syncs, steps) = (state.shared(), state.snapshots(), log.counter(), log.steps());
 
-    // Asking for votes begins with `elections`, which knows whether to wait.
+    // Elections start disabled; the `elections` task enables them when that is safe.
     let settings = Arc::new(openraft::Config { enable_elect: false, ..config.openraft()? });
     let told = Told::default();
     let returning = Returning::new(Instant::now());
@@ -142,7 +144,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         move || shared.read(crate::state::State::is_closed).1
     };
     let serve = tonic::transport::Server::builder()
-        // A peer that vanished without a word does not keep its connection, nor a flood of requests the memory.
+        // Keepalives drop the connections of vanished peers, and the request limit bounds memory.
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .concurrency_limit_per_connection(REQUESTS_PER_CONNECTION)
@@ -160,8 +162,8 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         }
     });
     let (leader, members) = leader::watch(&raft, runtime.handle(), stop.clone(), config.fatal.clone());
-    // It asks without saying what this member has, and who has not applied its membership may take that for a removed one: no
-    // word on whether this member belongs to the group.
+    // These probes omit this member's last log id, so a peer that has not applied this member's addition may report it
+    // as removed. A separate `Told` discards such reports.
     let peers = PeerFactory::new(identity, config.links.clone(), Told::default());
     let elections = Elections::new(raft.clone(), shared.clone(), (told.clone(), returning.clone()), peers);
     runtime.handle().spawn(elections.run(stop.clone()));

@@ -18,27 +18,28 @@ use crate::{
     },
 };
 
-/// Proposals in flight: some hundred a sync, and what a client times out on should not be queued behind more.
+/// Default limit on proposals in flight. One sync covers a few hundred; a longer queue would only make clients time
+/// out.
 pub const PROPOSALS: usize = 4_096;
 
 /// Why a proposal has no outcome. Only `Unknown` may still take effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Not appended: ask the leader.
+    /// Not appended: this member is not the leader.
     #[error("this MDM does not lead (term {term})")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<LeaderInfo>,
-        /// The newest term heard of.
+        /// The highest term seen.
         term: u64,
     },
-    /// Not appended: too many are in flight.
+    /// Not appended: too many proposals are in flight.
     #[error("as many proposals as this MDM takes are in flight; retry later")]
     Busy,
-    /// Not appended: larger than a message between members may be.
+    /// Not appended: the command does not fit into a message between members.
     #[error("the command has {bytes} bytes, more than {COMMAND_BYTES}")]
     TooLarge {
-        /// Its size.
+        /// The command's encoded size.
         bytes: usize,
     },
     /// May have been appended and may yet be applied: retry under the same client sequence only.
@@ -50,9 +51,9 @@ pub enum ProposeError {
 }
 
 impl Group {
-    /// Has the group order and apply `command`; returns what applying it answered.
+    /// Replicates and applies `command`, and returns its outcome.
     ///
-    /// Dropping the future does not take the command back.
+    /// Dropping the future does not cancel the command.
     ///
     /// # Errors
     /// See [`ProposeError`]: everything but `Unknown` means that nothing was appended.
@@ -69,7 +70,7 @@ impl Group {
             Backing::Follows => return Err(self.elsewhere()),
         };
         let span = Context::current().map(|request| Started::within(request, Kind::Internal));
-        // The one command that comes before all others.
+        // The bootstrap command is the only one that may precede the leadership marker.
         let bootstraps = matches!(command.body, Some(Body::BootstrapCluster(_)));
         let begun = if bootstraps { Ok(()) } else { self.begin_leadership(term).await };
         let (index, outcome) = match begun {
@@ -82,8 +83,9 @@ impl Group {
         outcome
     }
 
-    /// Has each leadership begin with a mark of its own (S18). Members that were given files of before count on from there, and
-    /// no revision that they make may pass for one that others followed: so nothing comes before the mark.
+    /// Commits this term's random leadership marker before any other command (S18). Members started from stale files
+    /// reuse revision numbers, and the marker keeps those from being mistaken for revisions that clients have already
+    /// seen.
     async fn begin_leadership(&self, term: u64) -> Result<(), ProposeError> {
         let is_begun = || self.0.begun.load(Ordering::Acquire) == term;
         if is_begun() {
@@ -95,23 +97,23 @@ impl Group {
             return Ok(());
         }
         let command = Command::internal(wall_ms(), Body::begin_leadership());
-        // Whatever became of the mark, the caller's command is not in the log.
+        // Whatever happened to the marker, the caller's command is not in the log, so report `NotLeader`.
         let outcome = self.write(command.into()).await.1.map_err(|_error| self.elsewhere())?;
-        // Before the cluster is bootstrapped it is refused, as everything is.
+        // Before the cluster is bootstrapped the marker is refused like any command, and must be proposed again later.
         if outcome.error().is_none() {
             self.0.begun.store(term, Ordering::Release);
         }
         Ok(())
     }
 
-    /// Refuses what this member does not propose, and names who may.
+    /// Returns a `NotLeader` error that names the leader if another member is known to be it.
     fn elsewhere(&self) -> ProposeError {
         let view = self.0.leader.get();
         let leader = view.leader.filter(|leader| leader.id != self.0.identity.node);
         ProposeError::NotLeader { leader, term: view.term }
     }
 
-    /// Returns the command's place in the log, too, if it got one.
+    /// Proposes `command` and waits for its outcome. Also returns its log index if it was applied.
     async fn write(&self, command: EncodedCommand) -> (Option<u64>, Result<Outcome, ProposeError>) {
         let proposal = Proposal { log_time: self.log_time(), command };
         let unknown = |reason: &str| ProposeError::Unknown { reason: reason.to_owned() };
@@ -137,10 +139,10 @@ impl Group {
         }
     }
 
-    /// Where a refused request should go.
+    /// Returns the leader to redirect a refused request to, and the current term.
     pub(super) fn forward(&self, forward: ForwardToLeader<TypeConfig>) -> (Option<LeaderInfo>, u64) {
         let leader = forward.leader_id.zip(forward.leader_node);
-        // A member that lost its quorum names itself; that helps nobody.
+        // A leader that lost its quorum names itself, which is useless as a redirect.
         let leader = leader.filter(|(id, _)| *id != self.0.identity.node);
         let leader = leader.map(|(id, node)| LeaderInfo { id, api_address: node.api_address });
         (leader, self.0.leader.get().term)

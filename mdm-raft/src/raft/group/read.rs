@@ -1,6 +1,6 @@
 //! Linearizable reads by ReadIndex: a quorum confirms that this member leads, then the state catches up, then it is read.
 //!
-//! openraft coalesces: reads that arrive while a heartbeat round is on its way share the next one.
+//! openraft coalesces reads: those that arrive while a heartbeat round is in flight share the next round.
 
 use openraft::{
     ReadPolicy,
@@ -14,15 +14,15 @@ use crate::state::State;
 /// Why a linearizable read was not served.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Ask the leader.
+    /// This member is not the leader; retry at the leader.
     #[error("this MDM does not lead (term {term})")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<LeaderInfo>,
-        /// The newest term heard of.
+        /// The highest term seen.
         term: u64,
     },
-    /// No quorum confirmed in time that this member leads, or it stopped.
+    /// No quorum confirmed this member's leadership in time, the state did not catch up, or Raft stopped.
     #[error("no quorum of MDMs confirmed the read: {reason}")]
     Unconfirmed {
         /// What happened.

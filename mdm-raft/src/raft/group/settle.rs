@@ -1,9 +1,9 @@
-//! Finishing a change of the voters that nobody carries out any more.
+//! Completes voter changes that were abandoned in joint consensus.
 //!
-//! openraft changes voters in two entries, and the second is proposed by whoever asked for the first. If its leader dies
-//! between the two, or the caller's time is over, the group stays between two sets of voters: it works, but needs a
-//! majority of both, so that it bears fewer failures than anyone believes. Each leader looks for that and goes on to the
-//! newer set, which is what the change was for; going back would undo what its caller may already count on.
+//! openraft changes voters with two log entries, and the call that proposed the first also proposes the second. If the
+//! leader dies in between, or the call times out, the Raft group stays in joint consensus. It still works, but needs a
+//! majority of both voter sets and so tolerates fewer failures than expected. Each leader detects this and moves on to
+//! the new set; rolling back would undo a change that its caller may already rely on.
 
 use std::{
     sync::Weak,
@@ -23,15 +23,15 @@ use crate::{
     watch::pick,
 };
 
-/// Between two looks.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(250);
-/// So long is left to whoever makes the change, or, after its leader's death, repeats its command.
+/// Grace period for the original caller to finish the change, or to retry it after the leader died.
 const LEFT_ALONE: Duration = Duration::from_secs(2);
 
-/// A membership between two sets of voters, and since when this member sees it as leader.
+/// The log id of a joint membership, and when this leader first saw it.
 type Seen = Option<(Option<LogId>, Instant)>;
 
-/// Looks until `stop`, or until the group is gone.
+/// Polls until `stop`, or until the member is dropped.
 pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, stop: CancellationToken) {
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -39,12 +39,13 @@ pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, 
     let work = async {
         loop {
             looks.tick().await;
-            // Asked without a handle: if this thread dropped the last one, nobody would wait for the databases to close.
+            // Check without upgrading `group`: if this thread dropped the last handle, it could not wait for the
+            // databases to close.
             if pick(&raft.metrics(), |now| now.membership_config.membership().get_joint_config().len()) < 2 {
                 seen = None;
                 continue;
             }
-            // Held for the look only: who drops the last handle ends the group.
+            // Hold the handle only for this iteration, because the member stops when its last handle is dropped.
             let Some(group) = group.upgrade().map(Group) else { return };
             seen = look(&group, seen, Instant::now());
             let Some((_, since)) = seen.filter(|(_, since)| since.elapsed() >= LEFT_ALONE) else { continue };
@@ -65,7 +66,7 @@ pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, 
     }
 }
 
-/// What there is to be finished now: the same as before, or something newer, or nothing.
+/// Returns the abandoned joint membership, if any. Keeps the time from `before` if it is still the same one.
 fn look(group: &Group, before: Seen, now: Instant) -> Seen {
     let metrics = pick(&group.0.raft.metrics(), Clone::clone);
     let membership = &metrics.membership_config;

@@ -1,4 +1,4 @@
-//! Ending a member: leadership goes over first, so that the group has no gap.
+//! Shutting a member down. A leader first transfers leadership, so that the Raft group stays available.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -11,28 +11,28 @@ use tokio::runtime::Runtime;
 use super::{Group, Inner};
 use pflex_proto::ids::MdmId;
 
-/// A hand-over takes one message and one election; after this the group elects by itself.
+/// Timeout of a leadership transfer, which takes one message and one election. After it a normal election takes over.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// Requests of peers that are under way.
+/// How long to wait for peer requests in flight.
 const DRAIN: Duration = Duration::from_secs(1);
 /// The name of the Raft runtime's threads.
 pub(super) const THREAD: &str = "raft";
-/// Tasks and disk work of the Raft runtime.
+/// How long to wait for the Raft runtime's tasks and disk work.
 const RUNTIME_END: Duration = Duration::from_secs(5);
 
 impl Group {
-    /// Hands leadership over if this member leads, then ends it and closes its stores. Other clones of the handle only
-    /// get errors afterwards.
+    /// Transfers leadership if this member is the leader, then stops the member and closes its stores. Other clones of
+    /// the handle only get errors afterwards.
     pub async fn shutdown(&self) {
         self.hand_over().await;
         self.stop().await;
     }
 
-    /// Ends the member as it stands, without a hand-over, and closes its stores.
+    /// Stops the member without transferring leadership, and closes its stores.
     pub async fn stop(&self) {
         self.0.stop.cancel();
         if let Some(server) = take(&self.0.server) {
-            // Streams of peers that do not end are cut with the runtime.
+            // Peer streams that are still open after the timeout are dropped with the runtime.
             drop(tokio::time::timeout(DRAIN, server).await);
         }
         match tokio::time::timeout(RUNTIME_END, self.0.raft.shutdown()).await {
@@ -46,7 +46,7 @@ impl Group {
         }
     }
 
-    /// Hands leadership over if this member leads.
+    /// Transfers leadership if this member is the leader.
     pub async fn hand_over(&self) {
         let mut leader = self.leader();
         if !leader.get().leading {
@@ -55,13 +55,13 @@ impl Group {
         let Some(successor) = self.successor() else { return };
         tracing::info!(%successor, "handing leadership over before shutdown");
         if self.transfer_leader(successor).await.is_ok() {
-            // Until the successor is known here: this member's clients are then told where to go.
+            // Wait until the new leader is known here, so that clients can be redirected to it.
             let taken = leader.wait_for(|view| !view.leading && view.leader.is_some());
             drop(tokio::time::timeout(HAND_OVER, taken).await);
         }
     }
 
-    /// The voter whose log is longest: only one with all entries can win.
+    /// Returns the other voter with the longest log, because only an up-to-date voter can win the election.
     fn successor(&self) -> Option<MdmId> {
         let status = self.status();
         let voter = |id: &MdmId| status.voters.iter().any(|voters| voters.contains(id));
@@ -74,20 +74,20 @@ fn take<T>(slot: &Mutex<Option<T>>) -> Option<T> {
     slot.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
-/// Ends the Raft runtime from code that cannot await, and waits until its databases are closed: one that closes while the
-/// process exits finds RocksDB's own static state gone, and aborts the process.
+/// Shuts the Raft runtime down from synchronous code and waits until its databases are closed. A database that closes
+/// during process exit finds RocksDB's static state destroyed, and aborts the process.
 pub(super) fn end(runtime: Runtime) {
     if thread::current().name() == Some(THREAD) {
-        // One of its own threads cannot wait for itself.
+        // A thread of the runtime cannot wait for the runtime to end.
         runtime.shutdown_background();
         return;
     }
-    // On a thread of its own, because a runtime refuses to be waited for in async code.
+    // Use a separate thread, because tokio panics if async code blocks on a runtime's shutdown.
     drop(thread::spawn(move || runtime.shutdown_timeout(RUNTIME_END)).join());
 }
 
 impl Drop for Inner {
-    /// Without a shutdown: everything of this member just ends.
+    /// Stops the member's tasks without a graceful shutdown.
     fn drop(&mut self) {
         self.stop.cancel();
         if let Some(runtime) = take(&self.runtime) {

@@ -1,4 +1,4 @@
-//! A running member's view of its disk space, and the task that keeps its reserve.
+//! A running member's disk space, and the task that maintains its reserve file.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -7,11 +7,11 @@ use tokio_util::sync::CancellationToken;
 use super::Group;
 use crate::raft::DiskSpace;
 
-/// Between two adjustments of the reserve.
+/// Interval between adjustments of the reserve.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl Group {
-    /// The space on the file system of the store now; none if it cannot be measured.
+    /// Measures the store's file system. Returns `None` if that fails.
     pub async fn disk_space(&self) -> Option<DiskSpace> {
         let dir = self.0.dir.clone();
         tokio::task::spawn_blocking(move || DiskSpace::measure(&dir)).await.ok()?.ok()

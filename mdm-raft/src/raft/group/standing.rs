@@ -5,22 +5,23 @@ use std::time::Duration;
 use super::Group;
 use crate::watch::pick;
 
-/// A leader is heard ten times a second; a store that catches up has not read of its own addition yet.
+/// A member that is absent from its own membership counts as catching up if a leader contacted it this recently: it may
+/// not have reached the entry that adds it. Leaders send ten heartbeats a second.
 const CATCHING_UP: Duration = Duration::from_secs(3);
 
-/// What this member is to the group.
+/// This member's membership status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// Its store is new, or has not heard yet that it was added.
+    /// Its store is new, or has not yet received the entry that adds it.
     Waiting,
     /// It is in the membership, as a voter or a learner.
     Member,
-    /// It is not, any more.
+    /// It was removed from the membership.
     Removed,
 }
 
 impl Standing {
-    /// The word for it.
+    /// Returns the status as a lowercase word.
     pub const fn text(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",

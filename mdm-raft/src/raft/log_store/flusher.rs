@@ -1,9 +1,9 @@
-//! The one thread that syncs `raft.db`: takes everything queued, syncs once, answers all.
+//! Group commit for `raft.db`: one thread takes all queued waiters, syncs once, and completes them all.
 //!
-//! Whoever queues wrote to the write-ahead log before, so a sync that starts after the queue was taken covers all that
-//! was in it. What arrives during a sync waits for the next: under load the batches grow by themselves.
+//! Callers write to the write-ahead log before they queue, so a sync that starts after the queue was taken covers every
+//! waiter in it. Waiters that arrive during a sync wait for the next one, so batches grow with the load.
 //!
-//! The first failed sync is the last: everything queued, then and later, fails, and the process stops.
+//! A failed sync is final: all current and future waiters fail, and the process stops.
 
 use std::{
     io,
@@ -22,34 +22,35 @@ use crate::raft::{error::StoreError, fatal::FatalHook, steps::Steps, types::Type
 
 /// Makes everything written to the write-ahead log so far durable.
 pub trait WalSync: Send {
-    /// Syncs, returns when the disk has it.
+    /// Syncs the write-ahead log and returns once it is durable.
     ///
     /// # Errors
-    /// When the disk may not have it.
+    /// When the data may not be durable.
     fn sync(&mut self) -> io::Result<()>;
 
-    /// The first half of it: the system has the bytes. What the files are then is what a sync is sure to cover.
+    /// Flushes buffered writes to the operating system without syncing. A later sync covers at least the files as they
+    /// are then.
     #[cfg(test)]
     fn hand_over(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// How well the group commit groups.
+/// Counters that show how well group commit batches writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncCount {
-    /// Appends, votes and cuts made durable.
+    /// Appends, votes and truncations made durable.
     pub writes: u64,
-    /// Syncs it took.
+    /// Syncs performed for them.
     pub syncs: u64,
 }
 
-/// Reads the counts; does not keep the store open.
+/// A handle to the sync counters that does not keep the store open.
 #[derive(Clone)]
 pub struct SyncCounter(Arc<Counts>);
 
 impl SyncCounter {
-    /// The counts now.
+    /// Returns the current counts.
     pub fn get(&self) -> SyncCount {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SyncCount { writes: load(&self.0.writes), syncs: load(&self.0.syncs) }
@@ -62,15 +63,15 @@ struct Counts {
     syncs: AtomicU64,
 }
 
-/// Who waits for a sync.
+/// A write that waits for a sync.
 pub(super) enum Waiter {
-    /// Of entries up to this one.
+    /// An append, with the index of its last entry.
     Append(IOFlushed<TypeConfig>, u64),
     Call(oneshot::Sender<io::Result<()>>),
 }
 
 impl Waiter {
-    /// The last entry that waits, if it is one.
+    /// Returns the index of the last entry if this waiter is an append.
     fn last(&self) -> Option<u64> {
         match self {
             Self::Append(_, last) => Some(*last),
@@ -81,7 +82,7 @@ impl Waiter {
     fn answer(self, result: io::Result<()>) {
         match self {
             Self::Append(callback, _) => callback.io_completed(result),
-            // The core task was dropped; nobody is left to tell.
+            // Sending fails only if openraft's core task was dropped.
             Self::Call(sender) => drop(sender.send(result)),
         }
     }
@@ -125,7 +126,8 @@ impl Flusher {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Refuses when a sync failed before. To be asked before a write, so that nothing is added to what may be lost.
+    /// Fails if an earlier sync failed. Call it before each write, so that nothing is appended after data that may be
+    /// lost.
     pub(super) fn check(&self) -> Result<(), StoreError> {
         match &self.shared.queue().poison {
             Some(reason) => Err(StoreError::Poisoned(reason.clone())),
@@ -133,7 +135,7 @@ impl Flusher {
         }
     }
 
-    /// Has the waiter answered once everything written until now is durable, or cannot be.
+    /// Queues a waiter, which completes once everything written so far is durable or the sync has failed.
     pub(super) fn push(&self, waiter: Waiter) {
         let mut queue = self.shared.queue();
         if let Some(reason) = queue.poison.clone() {
@@ -146,7 +148,7 @@ impl Flusher {
         self.shared.arrived.notify_one();
     }
 
-    /// Stops taking waiters for good, as after a failed sync.
+    /// Makes all future waiters fail, as after a failed sync.
     pub(super) fn poison(&self, reason: &str) {
         self.shared.queue().poison.get_or_insert_with(|| reason.to_owned());
     }
@@ -161,14 +163,15 @@ impl Flusher {
 }
 
 impl Drop for Flusher {
-    /// Syncs what is still queued, so that a clean close loses nothing, and ends the thread before the database goes.
+    /// Syncs what is still queued, so that a clean close loses nothing, and joins the thread before the database
+    /// closes.
     fn drop(&mut self) {
         self.shared.queue().closed = true;
         self.shared.arrived.notify_one();
         if let Some(thread) = self.thread.take()
             && thread.thread().id() != std::thread::current().id()
         {
-            // A panicked flusher has nothing to tell that its waiters did not learn by their channels closing.
+            // Ignore a panic of the thread: its waiters already saw their channels close.
             drop(thread.join());
         }
     }

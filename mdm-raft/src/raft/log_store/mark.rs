@@ -1,5 +1,5 @@
-//! The sync of `raft.db`, and the note of how far it went: a log that opens with less has lost votes or entries that were
-//! acknowledged, and is refused ([`Mark`]).
+//! Syncs `raft.db` and records the synced sequence number ([`Mark`]). A log that opens with a lower number has lost
+//! acknowledged votes or entries, and is refused.
 
 use std::{io, sync::Arc};
 
@@ -7,7 +7,7 @@ use pflex_common::wal::Mark;
 
 use super::{Database, WalSync};
 
-/// The real sync. What it made durable is noted, so that its loss would be noticed.
+/// The production `WalSync`: syncs RocksDB's write-ahead log, then advances the sync mark.
 pub(super) struct RocksSync {
     pub(super) db: Arc<Database>,
     pub(super) mark: Mark,
@@ -15,7 +15,7 @@ pub(super) struct RocksSync {
 
 impl WalSync for RocksSync {
     fn sync(&mut self) -> io::Result<()> {
-        // Read before: what is written meanwhile may or may not be covered.
+        // Read the number first, because the sync may not cover concurrent writes.
         let sequence = self.db.latest_sequence_number();
         self.db.flush_wal(true).map_err(io::Error::other)?;
         self.mark.advance(sequence)

@@ -1,11 +1,11 @@
 //! The Raft log on `raft.db`: entries, vote, committed and purged, with group commit.
 //!
-//! Writes go to RocksDB's write-ahead log unsynced, on openraft's core task, in the order openraft issues them; so an
-//! entry can be read when `append` returns. One flusher thread (`flusher`) then syncs the write-ahead log for all that
-//! wait: the running sync is the batching window, there is no timer.
+//! openraft's core task writes to RocksDB's write-ahead log in order and without syncing, so an entry is readable when
+//! `append` returns. One thread (`flusher`) then syncs the write-ahead log for all waiting writes. The sync in progress
+//! is the batching window; there is no timer.
 //!
-//! Column family `log`: index as u64 big-endian -> sealed `Entry`. Column family `meta`: `header`, `vote`, `committed`,
-//! `purged`, sealed.
+//! Column family `log`: index as u64 big-endian -> `Entry`. Column family `meta`: `header`, `vote`, `committed`,
+//! `purged`. All values are checksummed records (`codec::seal`).
 //!
 //! Invariants:
 //! - what is on disk is a prefix of what was written: votes, entries, truncations share one write-ahead log;
@@ -59,20 +59,20 @@ struct Inner {
     cached: Mutex<Cached>,
 }
 
-/// What openraft asks for all the time, as it was written to the database.
+/// In-memory copy of the values that openraft reads frequently.
 #[derive(Default)]
 struct Cached {
     vote: Option<Vote>,
     purged: Option<LogId>,
     last: Option<LogId>,
     committed: Option<LogId>,
-    /// The database has an older one.
+    /// `committed` is newer than the value in the database.
     committed_is_unwritten: bool,
     recent: recent::Recent,
 }
 
 impl LogStore {
-    /// Makes an empty `raft.db` in `dir` that belongs to `identity`; whatever is there goes.
+    /// Creates an empty `raft.db` for `identity` in `dir`, replacing any existing one.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -80,7 +80,7 @@ impl LogStore {
         open::create(&dir.join(open::NAME), identity)
     }
 
-    /// As [`create`](Self::create), of a log whose entries up to `purged` are cut and covered by a snapshot.
+    /// Like [`create`](Self::create), for a log whose entries up to `purged` count as purged and covered by a snapshot.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -95,7 +95,7 @@ impl LogStore {
         open::begin_behind(&path, purged, vote)
     }
 
-    /// Opens `raft.db` in `dir`, checks whose it is and every record of it.
+    /// Opens `raft.db` in `dir`, and verifies its identity and every record.
     ///
     /// # Errors
     /// When it belongs to another store, is damaged, of a newer format, or in use.
@@ -103,7 +103,7 @@ impl LogStore {
         Self::open_with(dir, identity, fatal, |sync| sync)
     }
 
-    /// As [`open`](Self::open); `wrap` may put its own sync around the real one, which is how tests fail one.
+    /// Like [`open`](Self::open), but `wrap` can intercept syncs, which lets tests make them fail.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -130,19 +130,19 @@ impl LogStore {
         })))
     }
 
-    /// From now on everything is read from the database.
+    /// Disables the cache of recent entries, so that all reads go to the database.
     #[cfg(test)]
     pub(super) fn forget(self) -> Self {
         self.0.cached().recent = recent::Recent::of(0);
         self
     }
 
-    /// When each step of the log had come to which entry.
+    /// Returns the recorder of this log's per-entry timings.
     pub(in crate::raft) fn steps(&self) -> Steps {
         self.0.flusher.steps().clone()
     }
 
-    /// How many records were made durable by how many syncs.
+    /// Returns the counters of durable writes and syncs.
     pub fn counter(&self) -> SyncCounter {
         self.0.flusher.counter()
     }
@@ -150,7 +150,7 @@ impl LogStore {
 
 impl Inner {
     fn cached(&self) -> MutexGuard<'_, Cached> {
-        // Every change under the lock is one assignment; a panic elsewhere leaves it whole.
+        // Every update under the lock is a single assignment, so a panic cannot leave the data inconsistent.
         self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,4 +1,4 @@
-//! Making and opening `raft.db`, and the check of every record in it before it is used.
+//! Creating and opening `raft.db`. Every record is verified at open.
 
 use std::path::Path;
 
@@ -33,21 +33,21 @@ const MEMTABLE_BYTES: usize = 16 << 20;
 const INFO_LOGS: usize = 4;
 const INFO_LOG_BYTES: usize = 4 << 20;
 
-/// The options whose defaults would lose or hide something.
+/// Overrides the RocksDB defaults that could lose data or hide its loss.
 fn options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.create_missing_column_families(create);
-    // What is torn at the end was never acknowledged; whether anything else is missing the mark tells.
+    // A torn tail was never acknowledged. The sync mark detects whether synced data is missing too.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // In a recycled file old records follow the tail and could be taken for new ones.
     options.set_recycle_log_file_num(0);
-    // A write only goes to memory; the flusher's thread hands it to the system and syncs. The file system makes a write
-    // wait for the journal commit of somebody's fsync, 100 ms and more on a busy disk, and writes are on the Raft thread.
+    // Writes only go to memory; the flusher thread passes them to the kernel and syncs. Writes run on the Raft thread,
+    // and a write system call can wait 100 ms or more for the file system's journal commit of an unrelated fsync.
     options.set_manual_wal_flush(true);
-    // Syncs happen when the flusher says so; background ones would only compete with them.
+    // Only the flusher syncs; background syncs would just compete with it.
     options.set_wal_bytes_per_sync(0);
-    // A synced write-ahead log that went missing or got shorter refuses to open.
+    // Refuse to open if a synced write-ahead log is missing or truncated.
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_paranoid_checks(true);
     options.set_keep_log_file_num(INFO_LOGS);
@@ -100,7 +100,7 @@ pub(super) fn create(path: &Path, identity: StoreIdentity) -> Result<(), StoreEr
     db.put_cf_opt(&meta, HEADER, codec::seal(HEADER, &header), &synced).map_err(StoreError::database("write", path))
 }
 
-/// Writes into an empty log where it begins, synced.
+/// Durably initialises an empty log to start after `purged`, with `vote`.
 pub(super) fn begin_behind(path: &Path, purged: LogId, vote: Vote) -> Result<(), StoreError> {
     let db = database(path, false)?;
     let meta = db.cf_handle(META).expect("opened with this column family");
@@ -113,7 +113,7 @@ pub(super) fn begin_behind(path: &Path, purged: LogId, vote: Vote) -> Result<(),
     db.write_opt(batch, &synced).map_err(StoreError::database("write", path))
 }
 
-/// Compares the database's own header with the directory's: a directory put together from two is refused.
+/// Checks the database's header against the `STORE` file, to refuse a directory assembled from two stores.
 pub(super) fn check_header(db: &Database, path: &Path, dir: &Path, mine: StoreIdentity) -> Result<(), StoreError> {
     let damaged = |what: String| StoreError::Damaged { path: path.into(), what };
     let Some(header) = get::<pb::StoreHeader>(db, path, HEADER)? else {
@@ -139,7 +139,7 @@ pub(super) fn check_header(db: &Database, path: &Path, dir: &Path, mine: StoreId
     Ok(())
 }
 
-/// Reads every record once: a bad or missing one is found now and not when a peer needs it.
+/// Reads every record, so that a corrupt or missing one is found at startup instead of when a peer needs it.
 pub(super) fn read_all(db: &Database, path: &Path) -> Result<Cached, StoreError> {
     let damaged = |what: String| StoreError::Damaged { path: path.into(), what };
     let purged = get::<pb::LogId>(db, path, PURGED)?.map(codec::log_id_from_pb);
@@ -151,7 +151,7 @@ pub(super) fn read_all(db: &Database, path: &Path) -> Result<Cached, StoreError>
         ..Cached::default()
     };
     let log = db.cf_handle(LOG).expect("opened with this column family");
-    // Without a purged entry the log starts where it starts: at 0, or at 1 after a bootstrap from elsewhere.
+    // If nothing was purged, accept any first index: it is 0, or 1 if another member bootstrapped the Raft group.
     let mut expected = purged.map(|id| id.index + 1);
     for item in db.iterator_cf(&log, IteratorMode::Start) {
         let (key, value) = item.map_err(StoreError::database("read", path))?;

@@ -1,4 +1,4 @@
-//! Changing the addresses of members in the log of a member that does not run (`raft::stopped`).
+//! Rewrites member addresses in the log of a stopped member (`raft::stopped`).
 
 use openraft::EntryPayload;
 use rocksdb::WriteBatch;
@@ -16,7 +16,8 @@ impl LogStore {
         Ok(self.memberships()?.pop().map(|(_, membership)| membership))
     }
 
-    /// Replaces each membership for which `change` has another, all at once and durably. Ids and order of entries stay.
+    /// Atomically and durably replaces each membership for which `change` returns a new one. Log ids and order are
+    /// unchanged.
     pub(in crate::raft) fn readdress(
         &self,
         change: &dyn Fn(&Membership) -> Option<Membership>,

@@ -33,13 +33,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.0.cached().vote)
     }
 
-    /// As many as one RPC can carry, at least one.
+    /// Returns as many entries as fit into one RPC, and at least one.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         Ok(self.0.entries(start, end, APPEND_PAYLOAD_BYTES)?)
     }
 }
 
-/// A range of indexes as `start..end`.
+/// Converts a range of indexes to half-open `(start, end)`.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -55,8 +55,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 impl Inner {
-    /// The entries of `start..end` the log has, up to `limit_bytes` but at least one. A gap is an error: openraft would
-    /// apply over it.
+    /// Returns the stored entries in `start..end`, up to `limit_bytes` but at least one. A gap is an error, because
+    /// openraft would silently skip it.
     pub(super) fn entries(&self, start: u64, end: u64, limit_bytes: usize) -> Result<Vec<Entry>, StoreError> {
         if let Some(entries) = self.cached().recent.read(start, end, limit_bytes) {
             return Ok(entries);

@@ -1,7 +1,8 @@
-//! The newest entries of the log, in memory: what was just appended is what replication and apply read next, and reading it
-//! from the database would mean to look it up, check it and decode it once for each of them.
+//! A cache of the newest log entries. Replication and apply read entries right after they are appended; without the
+//! cache each reader would look them up, verify and decode them again.
 //!
-//! Always a run without gaps that ends with the last entry of the log. Kept small: who lags further reads the database.
+//! The cache is always a contiguous suffix of the log. It is small: followers that lag further are served from the
+//! database.
 
 use std::collections::VecDeque;
 
@@ -9,11 +10,11 @@ use openraft::EntryPayload;
 
 use crate::raft::types::Entry;
 
-/// Entries kept: some rounds of what replication sends at a time.
+/// Maximum cached entries: several replication batches.
 const ENTRIES: usize = 2_048;
-/// Bytes of commands kept.
+/// Maximum cached bytes.
 const BYTES: usize = 8 << 20;
-/// What an entry takes besides its command.
+/// Estimated size of an entry without its command.
 const ENVELOPE: usize = 64;
 
 /// The newest entries, oldest first.
@@ -30,12 +31,12 @@ impl Default for Recent {
 }
 
 impl Recent {
-    /// That many entries at most.
+    /// Creates a cache of at most `most` entries.
     pub(super) const fn of(most: usize) -> Self {
         Self { entries: VecDeque::new(), bytes: 0, most }
     }
 
-    /// An entry was appended. One that does not follow the last one starts a new run.
+    /// Adds an appended entry. The cache is cleared first if the entry does not follow the last one.
     pub(super) fn push(&mut self, entry: Entry) {
         if self.entries.back().is_some_and(|last| last.log_id.index + 1 != entry.log_id.index) {
             *self = Self::of(self.most);
@@ -47,7 +48,7 @@ impl Recent {
         }
     }
 
-    /// The log was cut after `last`.
+    /// Drops the entries after `last`.
     pub(super) fn truncate_after(&mut self, last: Option<u64>) {
         while self.entries.back().is_some_and(|entry| Some(entry.log_id.index) > last) {
             let entry = self.entries.pop_back();
@@ -55,7 +56,7 @@ impl Recent {
         }
     }
 
-    /// The log was cut up to `upto`.
+    /// Drops the entries up to and including `upto`.
     pub(super) fn purge(&mut self, upto: u64) {
         while self.entries.front().is_some_and(|entry| entry.log_id.index <= upto) {
             self.pop_front();

@@ -1,8 +1,9 @@
-//! Giving back the disk space of entries that were cut.
+//! Reclaims the disk space of purged log entries.
 //!
-//! A cut writes one range tombstone; files and write-ahead logs stay until RocksDB has a reason to rewrite them, which a log
-//! of long entries and a quiet one after it never give. So after every so many bytes both column families are flushed,
-//! which frees the write-ahead logs, and the cut range is compacted away. On a thread of its own: nobody waits for it.
+//! A purge only writes a range tombstone. Table files and write-ahead logs stay until RocksDB has a reason to rewrite
+//! them, which may never come if a burst of large entries is followed by little activity. So after every `EVERY_BYTES`
+//! appended, a background thread flushes both column families, which frees the write-ahead logs, and compacts the
+//! purged range.
 
 use std::{
     sync::{
@@ -17,7 +18,7 @@ use super::{Database, LOG, META};
 /// Bytes appended between two rounds. A round rewrites at most what is left of the log, some megabytes.
 const EVERY_BYTES: u64 = 16 << 20;
 
-/// Counts what is appended, and reclaims now and then.
+/// Counts appended bytes and starts a reclaim round when one is due.
 #[derive(Default)]
 pub(super) struct Reclaimer {
     appended: Arc<AtomicU64>,
@@ -27,23 +28,23 @@ pub(super) struct Reclaimer {
 
 #[derive(Default)]
 struct Rounds {
-    /// Where the log began at the newest cut that asked for a round. A round that runs on a slow disk while the log grows
-    /// by another one's worth is followed by that one: the next cut may be hours away.
+    /// The log's first index after the latest purge that requested a round. A request made during a round, as on a slow
+    /// disk, runs right after it, because the next purge may be hours away.
     wanted: Option<u64>,
     running: bool,
 }
 
 impl Reclaimer {
-    /// So many bytes were appended.
+    /// Counts `bytes` as appended.
     pub(super) fn appended(&self, bytes: usize) {
         self.appended.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// The entries below `end` were cut: begins a round if it is time.
+    /// Called after the entries below `end` were purged. Starts a round if one is due.
     pub(super) fn cut(&self, db: &Arc<Database>, end: u64) {
         let db = Arc::clone(db);
         self.cut_with(end, move |end| {
-            // A disk that fails here fails the next append as well, which ends the process.
+            // Only warn: if the disk is failing, the next append fails too and stops the process.
             if let Err(error) = reclaim(&db, end) {
                 tracing::warn!("cannot give back the disk space of the log: {error}");
             }
@@ -72,7 +73,7 @@ impl Reclaimer {
     }
 }
 
-/// The round to do now. Without one the thread ends, which is noted under the same lock: no cut falls in between.
+/// Takes the next requested round. If there is none, clears `running` under the same lock, so that no request is lost.
 fn next(rounds: &Mutex<Rounds>) -> Option<u64> {
     let mut rounds = lock(rounds);
     let end = rounds.wanted.take();
@@ -85,7 +86,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Drop for Reclaimer {
-    /// Waits for the round that runs, so that the database is closed when its store is.
+    /// Waits for the running round, so that the database closes together with its store.
     fn drop(&mut self) {
         lock(&self.rounds).wanted = None;
         let thread = lock(&self.thread).take();
@@ -97,7 +98,7 @@ impl Drop for Reclaimer {
 
 fn reclaim(db: &Database, end: u64) -> Result<(), rocksdb::Error> {
     let column = |name| db.cf_handle(name).expect("opened with this column family");
-    // The log first: what it flushes is mostly cut. Then what keeps its write-ahead logs alive.
+    // Flush the log first, which is mostly purged, then `meta`, which would keep the write-ahead logs alive.
     for name in [LOG, META] {
         db.flush_cf(&column(name))?;
     }

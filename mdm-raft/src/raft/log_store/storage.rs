@@ -32,7 +32,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    /// Written in its turn and waited for: the core task may tell a candidate only what is on disk.
+    /// Writes the vote and waits for its sync, because a vote must be durable before a candidate learns of it.
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let mut batch = WriteBatch::default();
         batch.put_cf(&self.0.column(META), VOTE, codec::seal(VOTE, &codec::vote_to_pb(vote)));
@@ -41,7 +41,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.0.synced().await
     }
 
-    /// Written with the next write, or at close: it is a hint that spares a restart the wait for the leader; an older one is as right.
+    /// Persists `committed` lazily, with the next write or at close. It only saves a restarted member the wait for the
+    /// leader, so a stale value is safe.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.0.flusher.check()?;
         let mut cached = self.0.cached();
@@ -50,8 +51,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// At most the last entry: the log may have been cut back to what was synced, and openraft would want to apply
-    /// entries that are not there.
+    /// Clamps `committed` to the last entry. A crash may have dropped the unsynced tail, and openraft would try to
+    /// apply entries that do not exist.
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let cached = self.0.cached();
         Ok(cached.committed.min(cached.last))
@@ -86,7 +87,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Synced: a snapshot may be installed next, and a cut entry that came back after a power cut would contradict it.
+    /// Truncates the log and waits for the sync. A snapshot may be installed next, and a truncated entry that
+    /// reappeared after a power loss would contradict it.
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let keep_until = last.map_or(0, |id| id.index + 1);
         let mut batch = WriteBatch::default();
@@ -100,11 +102,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.0.synced().await
     }
 
-    /// openraft asks only below a snapshot that was built or installed, and both return once it is on disk.
+    /// Needs no sync: openraft purges only entries covered by a snapshot, and building or installing one returns only
+    /// once it is durable.
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         let mut batch = WriteBatch::default();
         batch.put_cf(&self.0.column(META), PURGED, codec::seal(PURGED, &codec::log_id_to_pb(&upto)));
-        // One batch with the mark: there is no moment in which the log starts later than it says.
+        // Delete in the same batch as `purged`, so that the log never starts later than `purged` says.
         batch.delete_range_cf(&self.0.column(LOG), 0_u64.to_be_bytes(), (upto.index + 1).to_be_bytes());
         self.0.write(batch)?;
         let mut cached = self.0.cached();
@@ -120,14 +123,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 }
 
 impl Inner {
-    /// Waits in the queue for the sync that covers everything written until now.
+    /// Waits for a sync that covers everything written so far.
     async fn synced(&self) -> io::Result<()> {
         let (sender, synced) = oneshot::channel();
         self.flusher.push(Waiter::Call(sender));
         synced.await.map_err(|_| io::Error::other("the flush thread ended"))?
     }
 
-    /// Writes unsynced. A failed write poisons like a failed sync: what of it reached the disk is not known.
+    /// Writes a batch without syncing. A failed write poisons the store like a failed sync, because its effect on disk
+    /// is unknown.
     fn write(&self, mut batch: WriteBatch) -> Result<(), StoreError> {
         self.flusher.check()?;
         self.add_committed(&mut batch);

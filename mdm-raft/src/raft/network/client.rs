@@ -1,4 +1,4 @@
-//! Asking a peer: openraft's messages over tonic, each with a deadline.
+//! The Raft RPC client: sends openraft's messages over tonic, each with a deadline.
 
 use std::{collections::HashMap, fs::File, future::Future, io::Read as _, time::Duration};
 
@@ -42,7 +42,7 @@ pub(super) type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 /// Parts of a snapshot read ahead of the network.
 const SNAPSHOT_READ_AHEAD: usize = 2;
 
-/// What a connection is for; each has its own.
+/// The kind of traffic. Each kind has its own connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Purpose {
     Replication,
@@ -50,13 +50,13 @@ enum Purpose {
     Snapshot,
 }
 
-/// Makes clients for peers and keeps their connections.
+/// Creates clients for peers and caches their connections.
 pub(in crate::raft) struct PeerFactory {
     identity: StoreIdentity,
     links: Links,
     told: Told,
     steps: Steps,
-    // Votes ask for a new client each; at most one connection a purpose and address lives.
+    // openraft creates a new client for each vote, so connections are cached: one per peer, address and purpose.
     channels: HashMap<(MdmId, String, Purpose), Channel>,
 }
 
@@ -65,7 +65,7 @@ impl PeerFactory {
         Self { identity, links, told, steps: Steps::default(), channels: HashMap::new() }
     }
 
-    /// Says there which entries peers have on disk.
+    /// Makes the clients record peers' acknowledgements in `steps`.
     pub(in crate::raft) fn with_steps(self, steps: Steps) -> Self {
         Self { steps, ..self }
     }
@@ -88,7 +88,7 @@ impl PeerFactory {
         Peer { me: self.identity.node, target, ends, client, purpose, links, told, steps }
     }
 
-    /// Connects when first used, and again whenever the connection broke.
+    /// Returns the cached channel, which connects on first use and reconnects after a failure.
     fn channel(&mut self, target: MdmId, address: &str, purpose: Purpose) -> Result<Channel, String> {
         let key = (target, address.to_owned(), purpose);
         if let Some(channel) = self.channels.get(&key) {
@@ -100,7 +100,7 @@ impl PeerFactory {
             .map_err(|error| format!("{address} is no address: {error}"))?
             .connect_timeout(CONNECT_DEADLINE)
             .tcp_nodelay(true)
-            // A peer that vanished without a word is noticed, also on an idle connection.
+            // Keepalives detect a vanished peer, even on an idle connection.
             .http2_keep_alive_interval(Duration::from_secs(5))
             .keep_alive_timeout(Duration::from_secs(5))
             .keep_alive_while_idle(true);
@@ -129,7 +129,7 @@ impl RaftNetworkFactory<TypeConfig> for PeerFactory {
 
 pub(super) type Client = RaftPeerClient<Channel>;
 
-/// One peer, for one purpose.
+/// A client for one peer and one kind of traffic.
 pub(in crate::raft) struct Peer {
     me: MdmId,
     target: MdmId,
@@ -150,12 +150,13 @@ impl Peer {
         &self.links
     }
 
-    /// It has all entries up to this one on disk.
+    /// Records that the peer has durably stored all entries up to `index`.
     pub(super) fn acknowledged(&self, index: u64) {
         self.steps.acknowledged(self.target, index);
     }
 
-    /// One call with a deadline. Any error is an error: silence is never a granted vote.
+    /// Makes one RPC with a deadline. Every failure is returned as an error, so a timeout never counts as a granted
+    /// vote.
     pub(super) async fn call<T, F>(
         &self,
         action: RPCTypes,
@@ -185,7 +186,8 @@ impl Peer {
         RPCError::Timeout(Timeout { action, id: self.me, target: self.target, timeout })
     }
 
-    /// Refused or not there: wait before the next try. Anything else: try again.
+    /// Converts a gRPC status. A refusal or an absent peer becomes `Unreachable`, which makes openraft back off; other
+    /// errors are retried at once.
     pub(super) fn failed(&self, status: &Status) -> RPCError<TypeConfig> {
         if status.code() == Code::FailedPrecondition {
             tracing::warn!(peer = %self.target, "refused by a peer: {}", status.message());
@@ -221,7 +223,7 @@ impl Peer {
 
     fn append_deadline(&self, option: &RPCOption) -> Duration {
         match self.purpose {
-            // openraft itself gives up a heartbeat at this moment.
+            // openraft abandons a heartbeat at this deadline anyway.
             Purpose::Heartbeat => option.hard_ttl(),
             Purpose::Replication | Purpose::Snapshot => APPEND_DEADLINE.max(option.soft_ttl()),
         }
@@ -243,7 +245,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         Box::pin(stream::append(self, input, deadline))
     }
 
-    /// A heartbeat: entries go by stream.
+    /// Sends a heartbeat. Entries are sent by `stream_append`.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -337,8 +339,8 @@ impl Peer {
     }
 }
 
-/// Reads the files on a thread of its own, a little ahead of the network. An unreadable file ends the stream early, which
-/// the receiver notices.
+/// Reads the snapshot's files on a blocking thread, slightly ahead of the network. An unreadable file ends the stream
+/// early, which the receiver detects.
 fn send_parts(head: pb::SnapshotHead, snapshot: SnapshotHandle) -> mpsc::Receiver<pb::SnapshotPart> {
     let (sender, receiver) = mpsc::channel(SNAPSHOT_READ_AHEAD);
     tokio::task::spawn_blocking(move || {
@@ -370,7 +372,7 @@ fn send_file(path: &std::path::Path, number: u32, sender: &mpsc::Sender<pb::Snap
         offset += read as u64;
         let part = pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Bytes(bytes)) };
         if sender.blocking_send(part).is_err() {
-            // The call ended; it says why.
+            // The RPC has ended and reports its own error.
             return Ok(());
         }
     }

@@ -1,28 +1,28 @@
-//! When this member last knew that a quorum works: openraft tells who led last, which a member that is cut off believes
-//! for good, because it may not start elections (pre-vote).
+//! Tracks this member's last contact with a quorum. openraft only reports the last known leader, and a partitioned
+//! member keeps that value indefinitely because pre-vote stops it from starting a new term.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
-/// The last sign of a working quorum. Clones share it.
+/// The time of the last contact with a quorum. Clones share it.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct Heard(Arc<Mutex<Instant>>);
 
 impl Heard {
-    /// A member that starts is given the benefit of the doubt.
+    /// Counts startup as a contact.
     pub(in crate::raft) fn new(now: Instant) -> Self {
         Self(Arc::new(Mutex::new(now)))
     }
 
-    /// A leader's message was accepted, or a quorum accepted this member's, at `at`.
+    /// Records that at `at` this member accepted a leader's message, or a quorum accepted one of its own.
     pub(in crate::raft) fn note(&self, at: Instant) {
         let mut last = self.last();
         *last = at.max(*last);
     }
 
-    /// How long ago the last sign was.
+    /// Returns the time since the last contact.
     pub(in crate::raft) fn silence(&self, now: Instant) -> Duration {
         now.saturating_duration_since(*self.last())
     }

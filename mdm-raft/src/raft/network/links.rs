@@ -1,4 +1,4 @@
-//! The seam for tests and fault injection: a member can be cut off from all others, and fail while it installs a snapshot.
+//! Fault injection for tests: partitions a member from all others, or fails its snapshot installation.
 
 use std::{
     io,
@@ -8,28 +8,28 @@ use std::{
     },
 };
 
-/// The steps of an install after which it can be made to fail.
+/// Number of steps of a snapshot installation after which a failure can be injected.
 pub const INSTALL_STEPS: u32 = 4;
 
-/// Whether one member's Raft traffic passes, both ways. Clones share it.
+/// The injected faults of one member. Clones share them.
 #[derive(Clone, Default, Debug)]
 pub struct Links(Arc<Faults>);
 
 #[derive(Default, Debug)]
 struct Faults {
     cut: AtomicBool,
-    /// 0: at none.
+    /// The installation step after which to fail; 0 disables the fault.
     install_fails_at: AtomicU32,
     cut_between: AtomicBool,
 }
 
 impl Links {
-    /// From now on nothing of this member leaves or is taken in.
+    /// Partitions this member: blocks its Raft traffic in both directions.
     pub fn cut(&self) {
         self.0.cut.store(true, Ordering::Relaxed);
     }
 
-    /// Traffic passes again.
+    /// Heals the partition.
     pub fn mend(&self) {
         self.0.cut.store(false, Ordering::Relaxed);
     }
@@ -38,30 +38,29 @@ impl Links {
         self.0.cut.load(Ordering::Relaxed)
     }
 
-    /// From now on an install of a snapshot fails after this step, as if the process ended there; 0: after none.
+    /// Makes snapshot installations fail after `step`, as if the process crashed there. 0 disables the fault.
     pub fn fail_install_at(&self, step: u32) {
         self.0.install_fails_at.store(step, Ordering::Relaxed);
     }
 
-    /// The member is cut off as soon as it has applied the first of the two steps of a change of the voters, before it can
-    /// take the second.
+    /// Partitions the member as soon as it has applied a joint membership, before it can propose the final one.
     pub fn cut_between_the_steps_of_a_change(&self) {
         self.0.cut_between.store(true, Ordering::Relaxed);
     }
 
-    /// No longer.
+    /// Cancels `cut_between_the_steps_of_a_change`.
     pub fn disarm(&self) {
         self.0.cut_between.store(false, Ordering::Relaxed);
     }
 
-    /// The first of the two steps is applied.
+    /// Hook that is called while a joint membership is applied.
     pub(in crate::raft) fn between_two_sets_of_voters(&self) {
         if self.0.cut_between.load(Ordering::Relaxed) {
             self.cut();
         }
     }
 
-    /// An install has come this far.
+    /// Hook that is called after each installation step. Returns the injected error, if any.
     pub(in crate::raft) fn installed(&self, step: u32) -> io::Result<()> {
         if self.0.install_fails_at.load(Ordering::Relaxed) == step {
             return Err(io::Error::other(format!("made to fail after step {step}")));

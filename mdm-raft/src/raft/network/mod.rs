@@ -1,9 +1,9 @@
-//! Between the members: a tonic client and server on the Raft port.
+//! The network between members: a tonic client and server on the Raft port.
 //!
-//! Each request names the cluster and, for both ends, the member and its store; the server refuses one that is not meant
-//! for it or comes from a store the membership does not know under that id (S18). Every call has a deadline; replication
-//! is one call for as long as it goes well, with a deadline for each answer (`stream`). Heartbeats, replication and
-//! snapshots have connections of their own, so that a large one never delays a small one.
+//! Each request names the cluster, and the member id and store uuid of both ends. The server refuses a request that is
+//! addressed to another store, or whose sender's store differs from the one in the membership (S18). Every call has a
+//! deadline. Replication is one long-lived stream with a deadline for each response (`stream`). Heartbeats, replication
+//! and snapshots use separate connections, so that a large message never delays a small one.
 
 mod client;
 pub(in crate::raft) mod heard;
@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(in crate::raft) use client::PeerFactory;
 pub(in crate::raft) use server::PeerService;
 
-/// Entries' bytes in one append. An entry larger than this travels alone.
+/// Maximum entry bytes in one append. A larger entry is sent alone.
 pub(in crate::raft) const APPEND_PAYLOAD_BYTES: usize = 1 << 20;
 /// The largest command: with its envelope it must pass `MESSAGE_BYTES`.
 pub(in crate::raft) const COMMAND_BYTES: usize = 4 << 20;
@@ -27,11 +27,11 @@ const MESSAGE_BYTES: usize = 8 << 20;
 /// Bytes of a snapshot in one message.
 const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 
-/// For an append with entries. Longer than openraft's (a heartbeat interval): the answer waits for the follower's sync,
-/// and a slow disk should not make the leader send everything again.
+/// Deadline of an append with entries. It is longer than openraft's (one heartbeat interval) because the response waits
+/// for the follower's sync, and a slow disk should not make the leader resend everything.
 const APPEND_DEADLINE: Duration = Duration::from_secs(1);
 const CONNECT_DEADLINE: Duration = Duration::from_millis(300);
-/// Between two messages of a snapshot.
+/// Longest wait between two messages of a snapshot.
 const SNAPSHOT_IDLE: Duration = Duration::from_secs(10);
-/// What the server gives any request, should its client be gone.
+/// Server-side deadline of a request, in case its client has gone away.
 const SERVE_DEADLINE: Duration = Duration::from_secs(10);

@@ -1,13 +1,13 @@
-//! A member that has just started, until its log is whole.
+//! The rollback check: restricts a restarted member's part in elections until its log is known to be complete (S18).
 //!
-//! Its files may be those of before (a host's snapshot, a restored disk). Then it has forgotten entries that it acknowledged,
-//! and with another member that never had them it would make a majority that undoes them. It cannot see that by itself, but
-//! the storage servers can: each call names how far its caller followed the cluster, and that far the log is committed. So a
-//! member that returns listens to them before it asks for votes or gives its own. While it lacks what one of them followed, it
-//! neither leads nor helps anybody to lead who lacks it as well.
+//! The member's files may be stale (a restored VM snapshot or disk). It has then lost entries that it acknowledged, and
+//! together with a member that never had them it could form a majority that overwrites them. It cannot detect this
+//! alone, but every call from an SDS or client carries the highest revision that the caller has seen, and the log is
+//! committed that far. So a restarted member collects these revisions before it requests or grants votes. While it
+//! lacks a reported entry, it neither stands for election nor votes for a candidate that lacks the entry too.
 //!
-//! A leader that speaks to it knows better still, and may be the only one that does: this member goes on returning until it
-//! has all that the leader had committed.
+//! A leader's commit index is better evidence, and may be the only evidence. The check then lasts until this member has
+//! applied what the leader had committed.
 
 use std::{
     collections::BTreeSet,
@@ -18,22 +18,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Servers that start together with the MDMs ask for a leader within a second or two. Some may not have been started, and the
-/// cluster needs its leader without them.
+/// The longest wait for reports from SDSs. Those that start with the MDMs call within a second or two; others may stay
+/// down, and the cluster needs a leader without them.
 const LISTENS: Duration = Duration::from_secs(3);
-/// A state that knows no servers may only not have caught up with the log yet, which takes milliseconds.
+/// The wait if the state has no SDSs. It may just not have caught up with the log yet, which takes milliseconds.
 const LISTENS_TO_NOBODY: Duration = Duration::from_millis(500);
 
-/// Servers told apart. More than half of so many have certainly spoken within [`LISTENS`], or will not.
+/// Maximum number of distinct SDSs that are tracked, and so the most that are waited for during [`LISTENS`].
 const MOST: usize = 256;
 
-/// What a returning member has heard. Clones share it.
+/// The state of the rollback check. Clones share it.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct Returning(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// Read for each call of a client, for as long as the process runs.
+    /// The check has ended. Atomic because every client call reads it, for the life of the process.
     over: AtomicBool,
     heard: Mutex<Heard>,
 }
@@ -41,27 +41,27 @@ struct Shared {
 #[derive(Debug)]
 struct Heard {
     since: Instant,
-    /// It is too early to vote for anybody.
+    /// Reports are still being collected, so no vote may be granted.
     listens: bool,
     servers: BTreeSet<String>,
-    /// The newest log entry that a caller followed.
+    /// The highest log index that a caller has reported.
     followed: u64,
-    /// The newest one of which a leader said that it is committed.
+    /// The highest commit index received from a leader.
     committed: u64,
-    /// The first one that a leader committed in its own term. Before that it does not know what else is committed; after it,
-    /// nothing is without it.
+    /// The first commit index that a leader reported for an entry of its own term. Only such an index is sure to cover
+    /// everything that earlier leaders committed.
     whole_with: Option<u64>,
 }
 
 impl Returning {
-    /// A member that starts.
+    /// Starts the check.
     pub(in crate::raft) fn new(now: Instant) -> Self {
         let heard =
             Heard { since: now, listens: true, servers: BTreeSet::new(), followed: 0, committed: 0, whole_with: None };
         Self(Arc::new(Shared { over: AtomicBool::new(false), heard: Mutex::new(heard) }))
     }
 
-    /// Its log is whole, or nothing better can come.
+    /// Ends the check, because the log is complete or no member has the missing entries.
     pub(in crate::raft) fn end(&self) {
         self.0.over.store(true, Ordering::Relaxed);
     }
@@ -70,17 +70,17 @@ impl Returning {
         self.0.over.load(Ordering::Relaxed)
     }
 
-    /// A caller has followed the cluster up to this log entry.
+    /// Records that `caller` has seen log index `followed`.
     pub(in crate::raft) fn hear(&self, caller: &str, followed: u64) {
         let mut heard = self.heard();
         heard.followed = heard.followed.max(followed);
-        // Those whose number is known; a client says as much, and counts for nobody.
+        // Only SDSs count towards the majority, because their number is known. A client's index is used all the same.
         if caller.starts_with("sds ") && heard.servers.len() < MOST && !heard.servers.contains(caller) {
             heard.servers.insert(caller.to_owned());
         }
     }
 
-    /// A leader says that the log is committed up to here; `own` if that entry is of its own term.
+    /// Records a leader's commit index. `own` means that the entry is of the leader's own term.
     pub(in crate::raft) fn led(&self, committed: u64, own: bool) {
         if self.is_over() {
             return;
@@ -92,14 +92,14 @@ impl Returning {
         }
     }
 
-    /// Whether a member that has applied this much has all that its leader had.
+    /// Whether `applied` covers the leader's first own commit and every index that callers reported.
     pub(in crate::raft) fn is_whole(&self, applied: Option<u64>) -> bool {
         let heard = self.heard();
         heard.whole_with.is_some_and(|entry| applied.unwrap_or(0) >= entry.max(heard.followed))
     }
 
-    /// Whether one of so many storage servers may still have something to say that this member should know before it takes part
-    /// in an election. More than half of them are enough: what is committed, most have followed.
+    /// Whether this member must keep waiting for reports before it takes part in elections. The wait ends on timeout,
+    /// or once a majority of the `servers` SDSs has reported, since most SDSs have seen any committed entry.
     pub(in crate::raft) fn listens(&self, now: Instant, servers: usize) -> bool {
         let mut heard = self.heard();
         let patience = if servers == 0 { LISTENS_TO_NOBODY } else { LISTENS };
@@ -108,13 +108,13 @@ impl Returning {
         heard.listens
     }
 
-    /// Whether this member must not vote for one whose log ends with `theirs`, while its own ends with `last`.
+    /// Whether this member, whose log ends at `last`, must refuse its vote to a candidate whose log ends at `theirs`.
     pub(in crate::raft) fn refuses(&self, last: Option<u64>, theirs: Option<u64>) -> bool {
         let listens = self.heard().listens;
         !self.is_over() && (listens || self.lacks(last).is_some_and(|entry| theirs.unwrap_or(0) < entry))
     }
 
-    /// The committed entry that a log which ends with `last` lacks, as far as it was heard.
+    /// Returns the highest index known to be committed, if the check is running and a log that ends at `last` lacks it.
     pub(in crate::raft) fn lacks(&self, last: Option<u64>) -> Option<u64> {
         let heard = self.heard();
         let committed = heard.followed.max(heard.committed);

@@ -1,4 +1,4 @@
-//! Answering peers: checks who asks whom, translates, hands to openraft.
+//! The Raft RPC server: verifies sender and recipient, converts each request, and passes it to openraft.
 
 use std::{
     future::Future,
@@ -41,10 +41,10 @@ use crate::{
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 
-/// A group that has a leader hears of it in this time, also across an election.
+/// A Raft group counts as having a leader if one was heard within this time, which is long enough to span an election.
 const LED: Duration = Duration::from_secs(3);
 
-/// Who may speak, and what is noted of it. Clones share it.
+/// Checks incoming peer requests and records what they reveal about the leader. Clones share the state.
 #[derive(Clone)]
 struct Gate {
     identity: StoreIdentity,
@@ -53,9 +53,9 @@ struct Gate {
     heard: Heard,
     told: Told,
     returning: Returning,
-    /// As applied here: it knows who was removed.
+    /// The applied state, which lists removed members.
     state: SharedState,
-    /// Who asks, if a certificate names it.
+    /// The caller's identity from its certificate, if it has one.
     caller: Option<Member>,
 }
 
@@ -64,17 +64,17 @@ pub(in crate::raft) struct PeerService {
     gate: Gate,
     raft: Raft<TypeConfig, StateStore>,
     snapshots: Arc<SnapshotStore>,
-    // One snapshot is taken in at a time: two would only fight for the disk.
+    // Receive one snapshot at a time; two would only compete for the disk.
     receiving: tokio::sync::Mutex<()>,
 }
 
 impl Gate {
-    /// The same, for what this request asks.
+    /// Returns a copy with `caller` set from the request's certificate.
     fn asked_by<T>(&self, request: &Request<T>) -> Self {
         Self { caller: request.extensions().get::<Peer>().and_then(Peer::member).copied(), ..self.clone() }
     }
 
-    /// Refuses a request that is not between the two stores it should be between (S18).
+    /// Refuses a request whose sender or recipient is not the expected member and store (S18).
     fn check(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         if self.links.are_cut() {
             return Err(Status::unavailable("the links of this member are cut"));
@@ -94,7 +94,7 @@ impl Gate {
         if ends.to_store != mine.store.as_bytes() {
             return refuse(format!("MDM {} has store {}, not the one of the membership", mine.node, mine.store));
         }
-        // A member that is new here knows nobody yet and takes the caller's word; the caller named this store.
+        // Accept unknown callers: a new member has no membership yet, and the caller has named this store's uuid.
         let membership = pick(&self.raft.metrics(), |seen| seen.membership_config.clone());
         match membership.get_node(&MdmId(ends.from)) {
             Some(node) if ends.from_store != node.store.as_bytes() => {
@@ -104,14 +104,15 @@ impl Gate {
         }
     }
 
-    /// As [`check`](Self::check), for what only a leader sends: one that was removed could take the group over with it.
+    /// Like [`check`](Self::check), for requests that only a leader sends. Also refuses removed members, which could
+    /// otherwise take over the Raft group.
     fn check_leader(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         self.check(ends)?;
         self.refuse_returning(ends)
     }
 
-    /// Refuses a member that was removed, as long as the group has another leader. Without one, the caller may have been added again
-    /// by an entry that this member lacks, and nobody else could give it that.
+    /// Refuses a removed member as long as the Raft group has another leader. Without one, the caller may have been
+    /// re-added by an entry that this member lacks and can get only from the caller.
     fn refuse_returning(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         let Some(caller) = ends.map(|ends| MdmId(ends.from)) else { return Ok(()) };
         let (membership, leader) =
@@ -128,13 +129,13 @@ impl Gate {
         Ok(())
     }
 
-    /// A leader's append was taken, or refused for what its log lacks.
+    /// Records contact with a current leader: its append was accepted, or refused only for a log conflict.
     fn led(&self) {
         self.heard.note(Instant::now());
         self.told.belongs();
     }
 
-    /// What a leader says is committed, is so whatever becomes of its append.
+    /// Passes the leader's commit index to the rollback check. The index is valid even if the append fails.
     fn note_committed(&self, append: &AppendEntriesRequest<TypeConfig>) {
         if let Some(committed) = &append.leader_commit {
             let own = committed.committed_leader_id().term == append.vote.leader_id().term;
@@ -142,7 +143,7 @@ impl Gate {
         }
     }
 
-    /// The requests of a stream, until one is refused; `refused` is then why.
+    /// Yields a stream's requests until one is refused, and then stores the reason in `refused`.
     fn admit(
         self,
         requests: Streaming<pb::AppendRequest>,
@@ -156,7 +157,7 @@ impl Gate {
                     if let Some(named) = request.ends.take() {
                         ends = Some(named);
                     }
-                    // Each of them: the caller may have been removed or cut off since the first.
+                    // Check every request: the caller may have been removed or partitioned since the first.
                     gate.check_leader(ends.as_ref())?;
                     let append = append_request(request)?;
                     gate.note_committed(&append);
@@ -165,7 +166,7 @@ impl Gate {
                 match rpc.await {
                     Ok(rpc) => rpc.map(|rpc| (rpc, (gate, requests, ends))),
                     Err(status) => {
-                        // The only one that sets it, and the last thing it does.
+                        // Cannot fail: this is the only writer, and the stream ends here.
                         drop(refused.set(status));
                         None
                     }
@@ -188,9 +189,9 @@ impl PeerService {
         let service = Self { gate, raft, snapshots, receiving: tokio::sync::Mutex::new(()) };
         RaftPeerServer::new(service).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
     }
-    /// The membership this member has applied, if the caller is not in it and cannot win this member's vote: its log
-    /// does not reach that far. A caller whose log does may have been added again by an entry not seen here; refusing it
-    /// could leave a group of members that lag without any leader.
+    /// Returns the log id of the applied membership if it excludes the caller and the caller's log ends before it. A
+    /// caller with a longer log may have been re-added by an entry not seen here, and refusing it could leave lagging
+    /// members without any leader.
     fn excludes(&self, request: &pb::VoteRequest) -> Option<pb::LogId> {
         let seen = pick(&self.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;
@@ -201,7 +202,7 @@ impl PeerService {
         excluded.then(|| codec::log_id_to_pb(&made))
     }
 
-    /// Refuses a vote to a caller that was removed, and tells it so.
+    /// Returns a reply that refuses the vote and reports the removal, if the caller was removed.
     fn refuse_removed(&self, request: &pb::VoteRequest) -> Option<pb::VoteReply> {
         let excluded_by = self.excludes(request)?;
         let seen = pick(&self.raft.metrics(), Clone::clone);
@@ -209,16 +210,16 @@ impl PeerService {
         Some(pb::VoteReply { vote, granted: false, last_log: None, excluded_by: Some(excluded_by) })
     }
 
-    /// Refuses a vote to a caller that lacks committed entries which this member lacks, too, since it returned, or while it does
-    /// not know yet. Raft would see only that the caller's log is as long as its own.
+    /// During the rollback check, refuses the vote while reports are still being collected, or if both this member and
+    /// the candidate lack a committed entry. Raft alone would only see that the candidate's log is as long as its own.
     async fn refuse_forgetful(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
         let last = pick(&self.raft.metrics(), |seen| seen.last_log_index);
         let theirs = request.last_log.map(|last| last.index);
-        // A leader that hands over has chosen one that has everything.
+        // In a leadership transfer the old leader has chosen a candidate with a complete log.
         if request.leadership_transfer || !self.gate.returning.refuses(last, theirs) {
             return Ok(None);
         }
-        // A pre-vote changes nothing here, and its answer says where this log ends.
+        // Build the reply from a pre-vote, which changes no state and reports this member's last log id.
         let would = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone())?)).await?;
         Ok(Some(pb::VoteReply { granted: false, ..vote_reply(would) }))
     }
@@ -269,7 +270,7 @@ impl RaftPeer for PeerService {
         let result = match response {
             AppendEntriesResponse::Success => Reply::Success(pb::Blank {}),
             AppendEntriesResponse::PartialSuccess(Some(id)) => Reply::Partial(codec::log_id_to_pb(&id)),
-            // Matching nothing at all is what a success of an empty request says.
+            // A partial success that matches no entry is equivalent to the success of an empty request.
             AppendEntriesResponse::PartialSuccess(None) => Reply::Success(pb::Blank {}),
             AppendEntriesResponse::Conflict => Reply::Conflict(pb::Blank {}),
             AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(codec::vote_to_pb(&vote)),
@@ -301,7 +302,7 @@ impl RaftPeer for PeerService {
             };
             Ok(pb::AppendStreamReply { result: Some(result) })
         });
-        // What came before a refused request is answered first.
+        // Send the refusal last, after the responses to the requests that preceded it.
         let last = futures::stream::once(async move { refused.get().cloned() });
         let last = last.filter_map(|refused| async move { refused.map(Err) });
         Ok(Response::new(replies.chain(last).boxed()))
@@ -336,7 +337,7 @@ impl RaftPeer for PeerService {
         };
         let (vote, handle) = self.receive(request).await?;
         let snapshot = Snapshot { meta: handle.meta(), snapshot: handle };
-        // No deadline of ours: loading may take long, and the caller has one.
+        // No server-side deadline: loading may take long, and the caller has its own deadline.
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
         let response = response.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::SnapshotReply { vote: Some(codec::vote_to_pb(&response.vote)) }))
@@ -416,7 +417,7 @@ async fn next_part(parts: &mut Streaming<pb::SnapshotPart>) -> Result<Option<pb:
     next.map(|part| part.part.ok_or_else(|| missing("part"))).transpose()
 }
 
-/// Disk work off the Raft threads.
+/// Runs disk work on a blocking thread instead of the Raft thread.
 async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Status> {

@@ -1,5 +1,6 @@
-//! Whether this member still belongs to the group. Who was removed may not have got the entry that says so: the leader
-//! stops replicating to it. It would ask for votes for ever, so whoever it asks tells it.
+//! Tracks whether peers have reported this member as removed. A removed member may never receive the entry that removes
+//! it, because the leader stops replicating to it. It would request votes forever, so peers report the removal in their
+//! replies.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::{raft::types::LogId, watch::Watched};
 
-/// What others have told this member of itself. Clones share it.
+/// The log id of the membership that removed this member, as reported by a peer. Clones share it.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct Told(Arc<watch::Sender<Option<LogId>>>);
 
@@ -18,22 +19,22 @@ impl Default for Told {
 }
 
 impl Told {
-    /// A peer has applied a membership without this member, at a place this member's log has not reached.
+    /// Records that a peer has applied a membership without this member, at a log id beyond this member's log.
     pub(in crate::raft) fn removed(&self, at: LogId) {
         self.0.send_if_modified(|told| told.replace(at).is_none());
     }
 
-    /// A leader replicates to this member, so it belongs to the group (again).
+    /// Clears the report: a leader replicates to this member, so it is a member.
     pub(in crate::raft) fn belongs(&self) {
         self.0.send_if_modified(|told| told.take().is_some());
     }
 
-    /// The membership that excludes this member, if it was told of one.
+    /// Returns the log id of the membership that excludes this member, if one was reported.
     pub(in crate::raft) fn removed_at(&self) -> Option<LogId> {
         self.watch().get()
     }
 
-    /// Changes whenever the answer does.
+    /// Returns a watch that fires when a removal is reported or cleared.
     pub(in crate::raft) fn watch(&self) -> Watched<Option<LogId>> {
         self.0.subscribe().into()
     }

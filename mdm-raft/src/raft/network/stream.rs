@@ -1,16 +1,17 @@
-//! Replication to a peer: one call for as long as it goes well, requests one way, answers the other.
+//! Pipelined replication to a peer over one long-lived bidirectional stream.
 //!
-//! A call a request would cost each of them a stream of its own, with headers, timers and tasks; and the next request, or
-//! the news of a commit, would wait for the answer to the one before, which waits for the peer's disk. A few requests are
-//! under way at a time, not many: what waits for its turn is gathered into the next.
+//! With one RPC per request, each would need its own HTTP/2 stream, headers, timers and tasks. The next request or
+//! commit notification would also wait for the previous response, and so for the peer's disk. Only a few requests are
+//! in flight at a time; entries that arrive meanwhile are batched into the next one.
 //!
-//! After each commit openraft makes a *notice*: a request without entries. A notice waits a moment for the next request, which
-//! says the same and replaces it.
+//! After each commit openraft creates a commit *notice*: a request without entries. A notice is delayed briefly, so
+//! that the next request, which carries the same commit index, can replace it.
 //!
-//! **Invariant:** openraft never gets an answer that it would credit to a later request. It matches answers to requests by log id,
-//! and a notice ends at the same id as the request before it. It would take the old answer as proof that the peer still followed
-//! when the notice was made, and a deposed leader could confirm a linearizable read with that. So such an answer is withheld until
-//! the next one comes. Requests and answers are handled on one thread, so no notice is made between that check and the credit.
+//! **Invariant:** openraft never gets a response that it would attribute to a later request. It matches responses to
+//! requests by log id, and a notice has the same last log id as the request before it. openraft would take the older
+//! response as proof that the peer still followed this leader when the notice was created, and a deposed leader could
+//! then confirm a linearizable read. So such a response is withheld until the next one arrives. Requests and responses
+//! are handled on one thread, so no notice can be created between this check and openraft's use of the response.
 
 use std::{
     collections::VecDeque,
@@ -43,28 +44,29 @@ use crate::{
     },
 };
 
-/// Requests under way: one at the peer's disk, one on its way there, one being gathered, and the news of a commit.
+/// Maximum requests in flight: one at the peer's disk, one in transit, one being batched, and a commit notice.
 const UNDER_WAY: usize = 4;
-/// How often the oldest answer is looked for, in its deadline. A timer for each request would cost more than the request.
+/// Timeout checks per deadline period. A timer for each request would cost more than the request.
 const LOOKS: u32 = 4;
-/// How long a notice waits: enough for a client's next write. Followers apply the last write of a burst that much later.
+/// How long a notice is delayed: enough for a client's next write. Followers apply the last write of a burst that much
+/// later.
 const NOTICE_WAIT: Duration = Duration::from_millis(1);
 
 type Answer = RpcResult<StreamAppendResult<TypeConfig>>;
 
-/// A request that was taken from openraft.
+/// A request in flight, counted from when it was taken from openraft.
 struct Sent {
     at: Instant,
-    /// It is a notice, or replaces one.
+    /// The request is a notice, or replaces one.
     has_notice: bool,
 }
 
-/// The requests that are not answered yet, oldest first.
+/// The window of unanswered requests, oldest first.
 struct UnderWay {
     sent: Mutex<VecDeque<Sent>>,
     places: Semaphore,
-    /// Nobody waits for answers any more. HTTP/2 lets requests go on then, and openraft begins the next stream only when
-    /// this one has let go of the log's reader.
+    /// Cancelled when the response stream is dropped. HTTP/2 would keep the request stream running, and openraft starts
+    /// a new stream only after this one has released the log reader.
     over: CancellationToken,
 }
 
@@ -94,7 +96,7 @@ impl UnderWay {
         }
     }
 
-    /// How long the oldest has been waited for.
+    /// Returns the age of the oldest unanswered request.
     fn oldest(&self) -> Option<Duration> {
         self.queue().front().map(|sent| sent.at.elapsed())
     }
@@ -104,13 +106,14 @@ impl UnderWay {
     }
 }
 
-/// Sends `input` to the peer; its answers, in order. Ends after an error, a conflict or a higher vote.
+/// Streams `input` to the peer and returns its responses in order. They end after an error, a conflict or a higher
+/// vote.
 pub(super) async fn append<S>(peer: &Peer, mut input: S, deadline: Duration) -> RpcResult<BoxStream<'_, Answer>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
-    // openraft pauses after a failure where it makes the next request. A peer that refuses connections never takes one, so
-    // it is taken here first: else a dead peer would be tried thousands of times a second.
+    // openraft's backoff happens inside `input`, which a peer that refuses connections never causes to be polled. Take
+    // the first request before connecting, or a dead peer would be retried thousands of times a second.
     let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
     let input = stream::iter([first]).chain(input);
     let under_way = UnderWay::new();
@@ -129,7 +132,7 @@ where
     })))
 }
 
-/// What goes out: the first names both ends.
+/// Builds the outgoing request stream. Only its first request names sender and recipient.
 fn requests<S>(
     ends: pb::Ends,
     input: S,
@@ -146,7 +149,8 @@ where
                 under_way.place().await;
                 let rpc = input.next().await?;
                 under_way.sent(rpc.entries.is_empty());
-                // The first request is a heartbeat or a probe. Behind uncommitted entries a notice holds back their answer.
+                // Do not delay the first request, which is a heartbeat or probe, nor a notice that follows uncommitted
+                // entries, whose response is withheld until the notice is answered.
                 let may_wait = rpc.entries.is_empty() && ends.is_none() && rpc.leader_commit >= rpc.prev_log_id;
                 if may_wait && let Ok(Some(later)) = tokio::time::timeout(NOTICE_WAIT, input.next()).await {
                     return Some(later);
@@ -162,7 +166,8 @@ where
     })
 }
 
-/// `ends` is for a request that begins a call. A message carries all entries: the log is read in such portions.
+/// Converts a request to protobuf. `ends` is set only on the first request of a call. One message holds all entries,
+/// because the log reader already limits their size.
 pub(super) fn request(ends: Option<pb::Ends>, rpc: &AppendEntriesRequest<TypeConfig>) -> pb::AppendRequest {
     pb::AppendRequest {
         ends,
@@ -179,13 +184,13 @@ struct Answers<'a> {
     under_way: Arc<UnderWay>,
     looks: Interval,
     deadline: Duration,
-    /// What the peer has acknowledged and openraft was not told yet.
+    /// A log id that the peer has acknowledged and that was not passed to openraft yet.
     withheld: Option<LogId>,
     _over: DropGuard,
 }
 
 impl Answers<'_> {
-    /// The next answer that openraft may have: see the invariant of the module.
+    /// Returns the next response that is safe to pass to openraft; see the module's invariant.
     async fn next(&mut self) -> Option<Answer> {
         loop {
             let answer = self.receive().await?;
@@ -193,7 +198,8 @@ impl Answers<'_> {
             match answer {
                 Ok(Ok(matched)) if self.under_way.next_has_notice() => {
                     self.withheld = matched;
-                    // Without this a peer that is always the slowest would never be seen to advance.
+                    // Release the previously withheld id, or a peer whose responses are always withheld would never
+                    // appear to advance.
                     if earlier.is_some() && earlier < matched {
                         return Some(Ok(Ok(earlier)));
                     }
@@ -264,7 +270,7 @@ mod tests {
         },
     };
 
-    /// Takes streams and answers the first so many requests.
+    /// A mock peer that answers only the given number of requests on each stream.
     struct Answering(usize);
 
     #[tonic::async_trait]
@@ -321,7 +327,8 @@ mod tests {
         }
     }
 
-    /// A log that has these entries and then waits for more; tells when it is let go.
+    /// Returns a request stream that yields `entries` appends and then stays pending, and a receiver that fires when it
+    /// is dropped.
     fn log(
         entries: u64,
     ) -> (impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin, oneshot::Receiver<()>) {
@@ -354,7 +361,7 @@ mod tests {
         for index in 1..=9 {
             assert_eq!(answers.next().await.unwrap().unwrap().unwrap(), Some(log_id(1, index)));
         }
-        // Longer than a request may take.
+        // Stay idle for longer than the request deadline.
         assert!(tokio::time::timeout(super::super::APPEND_DEADLINE * 2, answers.next()).await.is_err());
         drop(answers);
         assert!(let_go.await.is_err(), "the log is let go of, though the peer would take more");
@@ -372,12 +379,12 @@ mod tests {
         assert!(let_go.await.is_err());
     }
 
-    /// Says that `committed` is, after the entries up to `last`.
+    /// Builds a notice with commit index `committed` that follows entry `last`.
     fn notice(last: u64, committed: u64) -> AppendEntriesRequest<TypeConfig> {
         AppendEntriesRequest { entries: Vec::new(), leader_commit: Some(log_id(1, committed)), ..appending(last + 1) }
     }
 
-    /// The indexes that openraft is told when the peer answers so many of these requests.
+    /// Returns the indexes passed to openraft when the peer answers the first `answered` requests.
     async fn told(answered: usize, input: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<u64> {
         let mut peer = peer(answered).await;
         let answers = peer.stream_append(stream::iter(input), RPCOption::new(Duration::from_secs(60))).await.unwrap();
@@ -417,7 +424,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_request_is_taken_before_an_absent_peer_is_tried() {
-        // openraft pauses there after a failure; without that it would try a dead peer ten thousand times a second.
+        // openraft's backoff happens inside the input stream. Without it a dead peer would be retried ten thousand
+        // times a second.
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
         let mut factory = PeerFactory::new(identity(1), Links::default(), Told::default());
         let node = MdmNode { raft_address: free, ..MdmNode::default() };

@@ -1,4 +1,5 @@
-//! Building a snapshot: a checkpoint, synced, measured, sealed. Runs beside apply.
+//! Builds a snapshot: takes a RocksDB checkpoint, syncs and checksums its files, and writes the manifest. Runs
+//! concurrently with apply.
 
 use std::{io, path::Path, sync::Arc, time::Instant};
 
@@ -13,7 +14,7 @@ use crate::{
 type Copy = Arc<dyn Fn(&Path) -> Result<(), StoreError> + Send + Sync>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 
-/// Builds one snapshot of the state as it is when the copy is taken.
+/// Builds one snapshot of the state as of the moment of its RocksDB checkpoint.
 pub struct SnapshotBuilder {
     store: Arc<SnapshotStore>,
     copy: Copy,
@@ -33,7 +34,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let (store, copy) = (self.store.clone(), self.copy.clone());
         let built = tokio::task::spawn_blocking(move || build(&store, &*copy)).await;
         let built = built.map_err(io::Error::other).and_then(|built| built.map_err(io::Error::from));
-        // openraft stops on a failed snapshot; a full disk should be said plainly.
+        // openraft stops after a failed snapshot anyway. Report the cause, such as a full disk, clearly.
         let handle = built.inspect_err(|error| self.fatal.fail("cannot build a snapshot", error))?;
         Ok(Snapshot { meta: handle.meta(), snapshot: handle })
     }
@@ -46,7 +47,7 @@ pub(in crate::raft) fn build(
     let started = Instant::now();
     let path = store.unused(INCOMING);
     copy(&path)?;
-    // The copy itself says how far it is: apply went on meanwhile.
+    // Read the applied position from the checkpoint itself, because apply has continued meanwhile.
     let mark = state_store::read_checkpoint(&path, store.cluster)?;
     durable::sync_files(&path).map_err(StoreError::io("sync", &path))?;
     let manifest = pb::SnapshotManifest {
@@ -64,7 +65,7 @@ pub(in crate::raft) fn build(
     Ok(store.current().unwrap_or(handle))
 }
 
-/// Everything but RocksDB's text logs and its lock, which opening the copy left there.
+/// Lists the checkpoint's files with sizes and checksums, except the info logs and lock file left by opening it.
 fn list_files(path: &Path) -> Result<Vec<pb::SnapshotFile>, StoreError> {
     let mut files = Vec::new();
     for name in durable::names(path, "").map_err(StoreError::io("list", path))? {

@@ -1,12 +1,12 @@
-//! Snapshots: directories of RocksDB files with a manifest, on disk before anybody is told of them.
+//! Raft snapshots: directories of RocksDB files with a manifest. A snapshot is durable before it is reported.
 //!
 //! ```text
 //! snapshots/snap-00000000000000010000-<random>/   a copy of state.db and `SNAPSHOT`, the sealed manifest
 //! snapshots/incoming-<random>/                    being received, or received and not yet installed
 //! ```
 //!
-//! A directory without `SNAPSHOT` is no snapshot: the file is written last, after the others are synced. One is kept; an
-//! older one goes when its last user (a transfer) is done with it.
+//! A directory without `SNAPSHOT` is incomplete: that file is written last, after the others are synced. Only the
+//! newest snapshot is kept; an older one is deleted when its last user, such as a transfer, has finished.
 
 mod build;
 mod receive;
@@ -54,7 +54,7 @@ pub struct SnapshotStore {
 pub struct SnapshotHandle(Arc<Directory>);
 
 struct Directory {
-    // Changes once, when a received snapshot is kept.
+    // Changes once, when `keep` renames the directory.
     path: Mutex<PathBuf>,
     manifest: pb::SnapshotManifest,
     meta: SnapshotMeta,
@@ -68,7 +68,7 @@ impl SnapshotStore {
         durable::make_dir(&root).map_err(StoreError::io("create", root))
     }
 
-    /// Finds the newest complete snapshot and removes what is left of others.
+    /// Finds the newest complete snapshot and deletes all other directories.
     pub(super) fn open(dir: &Path, cluster: ClusterId) -> Result<Self, StoreError> {
         let root = dir.join(DIRECTORY);
         durable::make_dir(&root).map_err(StoreError::io("create", root.clone()))?;
@@ -77,7 +77,7 @@ impl SnapshotStore {
             let path = root.join(&name);
             let found = if name.starts_with(KEPT) { SnapshotHandle::open(&path, cluster)? } else { None };
             match found {
-                // The older of two goes when its handle is dropped here.
+                // The older of two snapshots is deleted when its handle is dropped here.
                 Some(found) if current.as_ref().is_none_or(|current| current.last_log() < found.last_log()) => {
                     if let Some(older) = current.replace(found) {
                         older.forget();
@@ -95,7 +95,7 @@ impl SnapshotStore {
         self.lock().clone()
     }
 
-    /// Makes `handle` the current one, unless a newer is. Durable when it returns.
+    /// Durably makes `handle` the current snapshot, unless the current one is newer.
     pub(super) fn adopt(&self, handle: &SnapshotHandle) -> Result<(), StoreError> {
         let mut current = self.lock();
         match &*current {
@@ -114,21 +114,21 @@ impl SnapshotStore {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A path nobody has.
+    /// Returns a new unique path with `prefix`.
     fn unused(&self, prefix: &str) -> PathBuf {
         self.root.join(format!("{prefix}{}", uuid::Uuid::new_v4().simple()))
     }
 }
 
 impl SnapshotHandle {
-    /// Takes a directory whose files are synced, writes the manifest into it and so makes it a snapshot.
+    /// Completes a snapshot by writing the manifest into a directory whose files are already synced.
     fn seal(path: PathBuf, manifest: pb::SnapshotManifest) -> Result<Self, StoreError> {
         let record = codec::seal(MANIFEST.as_bytes(), &manifest);
         durable::write_file(&path.join(MANIFEST), &record).map_err(StoreError::io("write", path.join(MANIFEST)))?;
         Self::new(path, manifest, false)
     }
 
-    /// `None` when the directory was never finished.
+    /// Opens a snapshot directory. Returns `None` if it has no manifest and so is incomplete.
     fn open(path: &Path, cluster: ClusterId) -> Result<Option<Self>, StoreError> {
         let file = path.join(MANIFEST);
         let record = match fs::read(&file) {
@@ -157,7 +157,7 @@ impl SnapshotHandle {
         Ok(Self(Arc::new(Directory { path: Mutex::new(path), manifest, meta, kept: AtomicBool::new(kept) })))
     }
 
-    /// What it covers.
+    /// Returns the snapshot's last log id and membership.
     pub fn meta(&self) -> SnapshotMeta {
         self.0.meta.clone()
     }
@@ -167,7 +167,7 @@ impl SnapshotHandle {
         self.0.meta.last_log_id
     }
 
-    /// Where it is.
+    /// Returns the snapshot's directory.
     pub fn path(&self) -> PathBuf {
         self.0.path.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -180,7 +180,7 @@ impl SnapshotHandle {
         self.0.manifest.files.iter().map(|file| file.name.clone()).collect()
     }
 
-    /// Gives it its lasting name.
+    /// Renames the directory to its permanent name, so that it survives the handle and a restart.
     fn keep(&self, root: &Path) -> Result<(), StoreError> {
         let mut path = self.0.path.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.0.kept.load(Ordering::Relaxed) {
@@ -193,7 +193,7 @@ impl SnapshotHandle {
         Ok(())
     }
 
-    /// Lets the directory go with its last user.
+    /// Marks the directory for deletion when its last handle is dropped.
     fn forget(&self) {
         self.0.kept.store(false, Ordering::Relaxed);
     }
@@ -222,13 +222,13 @@ pub(super) fn is_table_file(name: &str) -> bool {
     name.ends_with(".sst")
 }
 
-/// Whether a name in a manifest is a plain file name. A peer sends these.
+/// Whether `name` is a safe file name without path components. Manifests come from peers.
 fn is_plain_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     !name.is_empty() && name.len() < 256 && !name.starts_with('.') && name != MANIFEST && name.bytes().all(plain)
 }
 
-/// A manifest a directory can be made from: plain names, none twice, of this cluster.
+/// Validates a received manifest: known format, this cluster, and plain, unique file names.
 fn check_manifest(manifest: &pb::SnapshotManifest, cluster: ClusterId) -> Result<(), &'static str> {
     let mut names = HashSet::new();
     if manifest.format != FORMAT {

@@ -1,4 +1,5 @@
-//! Receiving a snapshot: bytes in the order of the manifest, each file checked as it ends, all synced before it counts.
+//! Receives a snapshot. Files arrive in manifest order, each is verified when complete, and all are synced before the
+//! snapshot is used.
 
 use std::{
     fs::File,
@@ -12,7 +13,7 @@ use crate::{
     raft::{durable, error::StoreError},
 };
 
-/// Why a snapshot was not taken.
+/// Why a received snapshot was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::raft) enum ReceiveError {
     #[error("the manifest is refused: {0}")]
@@ -29,7 +30,7 @@ pub(in crate::raft) enum ReceiveError {
     Store(#[from] StoreError),
 }
 
-/// A snapshot on its way in. Dropped before `finish`, its directory goes.
+/// A snapshot that is being received. Its directory is deleted if this is dropped before `finish`.
 pub(in crate::raft) struct Incoming {
     path: PathBuf,
     manifest: pb::SnapshotManifest,
@@ -54,7 +55,7 @@ impl Incoming {
         Ok(incoming)
     }
 
-    /// Takes the next bytes. Blocks on the disk.
+    /// Writes the next part. Blocks on the disk.
     pub(in crate::raft) fn write(&mut self, part: &pb::FileBytes) -> Result<(), ReceiveError> {
         let out_of_order = ReceiveError::Order { file: part.file, offset: part.offset };
         let Some(expected) = self.manifest.files.get(self.at) else { return Err(out_of_order) };
@@ -82,7 +83,7 @@ impl Incoming {
         self.take_empty_files()
     }
 
-    /// Files without bytes have no part of their own.
+    /// Creates the empty files that come next in the manifest, for which no part is sent.
     fn take_empty_files(&mut self) -> Result<(), ReceiveError> {
         while let Some(file) = self.manifest.files.get(self.at).filter(|file| file.size == 0) {
             File::create_new(self.path.join(&file.name))?;
@@ -91,7 +92,7 @@ impl Incoming {
         Ok(())
     }
 
-    /// Makes it a snapshot: complete, synced, sealed.
+    /// Checks that all files have arrived, syncs them, and writes the manifest.
     pub(in crate::raft) fn finish(mut self) -> Result<SnapshotHandle, ReceiveError> {
         let missing = self.manifest.files.len() - self.at;
         if missing > 0 {

@@ -1,4 +1,5 @@
-//! One `state-*` directory: the RocksDB with a column family a table and the `Applied` record that says how far it is.
+//! One `state-*` directory: a RocksDB with one column family per table, and the `Applied` record with the applied
+//! position.
 
 use std::{
     collections::HashSet,
@@ -31,13 +32,13 @@ use crate::{
 };
 
 const APPLIED: &[u8] = b"applied";
-/// The newest format this version knows. It has rows of trees and cuts, which older builds would take for damage; where
-/// there are none it is written as [`PLAIN`], so that members of older builds go on with what they know.
+/// The newest known format. It allows rows of volume trees and snapshot barriers, which older builds would treat as
+/// corruption. A state without such rows is written as [`PLAIN`], so that older builds can still read it.
 const FORMAT: u32 = 2;
-/// Without those rows.
+/// The format of a state without those rows.
 const PLAIN: u32 = 1;
 
-/// How far a state has come.
+/// The applied position of a state, with its membership.
 #[derive(Clone, Debug, Default)]
 pub(in crate::raft) struct Mark {
     pub(in crate::raft) last_applied: Option<LogId>,
@@ -45,17 +46,17 @@ pub(in crate::raft) struct Mark {
     pub(in crate::raft) revision: Revision,
     pub(in crate::raft) log_time: LogTime,
     pub(in crate::raft) membership: StoredMembership,
-    /// It has rows that only format 2 has.
+    /// The state has rows that require format 2.
     pub(in crate::raft) layered: bool,
 }
 
 pub(in crate::raft) struct StateDatabase {
-    // An option only so that `drop` can close it before the directory goes.
+    // An `Option` only so that `drop` can close the database before deleting its directory.
     db: Option<DB>,
     path: PathBuf,
     cluster: ClusterId,
     replaced: AtomicBool,
-    /// Written before anything reads, copies, syncs or closes the database.
+    /// Buffered changes, written before a backup, checkpoint, sync or close.
     pending: Mutex<Pending>,
 }
 
@@ -73,7 +74,8 @@ impl StateDatabase {
     }
 
     pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(Self, Mark, State), StoreError> {
-        // Any prefix of the batches is a state; one with a gap is none. Whoever opens a state has its log open, alone.
+        // Truncating a torn WAL is safe: any prefix of the batches is a valid state. The caller holds the lock of
+        // `raft.db`, so no other process has this database open.
         wal::cut(path)?;
         check_tables(path)?;
         let db =
@@ -95,7 +97,8 @@ impl StateDatabase {
         self.db.as_ref().expect("closed only by drop")
     }
 
-    /// Takes what a batch of entries changed and how far the state now is. It is written with later ones: all or nothing, unsynced.
+    /// Buffers changed rows and the new applied position. They are written with later changes, in one atomic, unsynced
+    /// batch.
     pub(super) fn write(&self, rows: Vec<RowChange>, mark: &Mark) -> Result<(), StoreError> {
         let is_due = {
             let mut pending = self.pending();
@@ -105,7 +108,8 @@ impl StateDatabase {
         if is_due { self.write_pending() } else { Ok(()) }
     }
 
-    /// Holds the lock throughout, so that batches stay in order, and keeps the rows after a failure, so that none is skipped.
+    /// Writes the buffered changes. Holds the lock throughout so that batches stay in order, and keeps the rows after a
+    /// failure so that none is skipped.
     fn write_pending(&self) -> Result<(), StoreError> {
         let mut pending = self.pending();
         let Some(mark) = &pending.mark else { return Ok(()) };
@@ -126,7 +130,7 @@ impl StateDatabase {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts a whole state into an empty database, durably.
+    /// Durably writes a whole state into an empty database.
     pub(super) fn fill(&self, state: &State, mark: &Mark) -> Result<(), StoreError> {
         let rows = state.dump().into_iter().map(|(table, key, value)| RowChange {
             table,
@@ -137,7 +141,7 @@ impl StateDatabase {
         self.sync()
     }
 
-    /// Writes how far the state is and who the members are, durably.
+    /// Durably writes the applied position and the membership.
     pub(super) fn save(&self, mark: &Mark) -> Result<(), StoreError> {
         self.write(Vec::new(), mark)?;
         self.sync()
@@ -148,7 +152,7 @@ impl StateDatabase {
         self.db().flush_wal(true).map_err(StoreError::database("sync", self.path.clone()))
     }
 
-    /// Writes a backup of the database as of now; apply goes on meanwhile.
+    /// Writes a point-in-time backup of the database and returns its row count. Apply continues meanwhile.
     pub(in crate::raft) fn back_up(
         &self,
         to: impl io::Write,
@@ -186,14 +190,14 @@ impl StateDatabase {
         self.db().cf_handle(table.name()).expect("opened with every table")
     }
 
-    /// A copy of the database as of now in `to`, which must not exist. Flushes first, so that the copy is files only.
+    /// Creates a RocksDB checkpoint in `to`, which must not exist. Writes the buffered changes first.
     pub(in crate::raft) fn checkpoint(&self, to: &Path) -> Result<(), StoreError> {
         self.write_pending()?;
         let failed = |error| StoreError::database("copy", self.path.clone())(error);
         Checkpoint::new(self.db()).map_err(failed)?.create_checkpoint(to).map_err(failed)
     }
 
-    /// Has the directory removed once nobody uses the database any more.
+    /// Marks the directory for deletion when the database is dropped.
     pub(super) fn mark_replaced(&self) {
         self.replaced.store(true, Ordering::Relaxed);
     }
@@ -214,7 +218,7 @@ impl Drop for StateDatabase {
     }
 }
 
-/// Opens a copy read-only, only to see how far it is.
+/// Opens a checkpoint read-only and returns its applied position.
 pub(in crate::raft) fn read_checkpoint(path: &Path, cluster: ClusterId) -> Result<Mark, StoreError> {
     check_tables(path)?;
     let db = DB::open_cf_descriptors_read_only(&options(false), path, columns(), false)
@@ -226,10 +230,10 @@ fn options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.create_missing_column_families(true);
-    // The Raft log replays what is missing at the end.
+    // A lost WAL tail is replayed from the Raft log.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    // So what a killed process had not handed to the system is no loss, and the Raft thread need not wait for the file
-    // system, whose writes wait for other files' fsyncs. The log is purged only below a checkpoint, which has it all.
+    // Buffering the WAL in memory is safe for the same reason: the Raft log is purged only up to a checkpoint. It keeps
+    // the Raft thread out of write system calls, which can wait for other files' fsyncs.
     options.set_manual_wal_flush(true);
     options.set_recycle_log_file_num(0);
     options.set_paranoid_checks(true);
@@ -243,7 +247,7 @@ fn columns() -> Vec<ColumnFamilyDescriptor> {
     tables.chain([DEFAULT_COLUMN_FAMILY_NAME]).map(|name| ColumnFamilyDescriptor::new(name, table_options())).collect()
 }
 
-/// Small: there are dozens of tables and all rows are in memory anyway.
+/// Uses small memtables, because there are dozens of tables and all rows are in memory anyway.
 fn table_options() -> Options {
     let mut options = Options::default();
     options.set_write_buffer_size(4 << 20);
@@ -252,7 +256,8 @@ fn table_options() -> Options {
     options
 }
 
-/// A table this version does not have: a newer one wrote it. One it has and the database lacks is made at open.
+/// Refuses a database that is missing, would hang RocksDB, or has an unknown table, which means that a newer version
+/// wrote it. Missing tables are created at open.
 fn check_tables(path: &Path) -> Result<(), StoreError> {
     if !path.join("CURRENT").exists() {
         return Err(StoreError::Damaged { path: path.into(), what: "the database is gone".into() });
@@ -273,7 +278,7 @@ fn load(db: &DB, path: &Path) -> Result<State, StoreError> {
         let column = db.cf_handle(table.name()).expect("opened with every table");
         db.iterator_cf(column, IteratorMode::Start).map(|row| row.map(|(key, value)| (*table, key, value)))
     });
-    // The state takes an iterator of rows; an unreadable one ends it and is looked at after.
+    // `State::load` takes infallible rows, so stop at the first read error and report it afterwards.
     let rows = rows.map_while(|row| row.map_err(|error| failure = Some(error)).ok());
     let state = State::load(rows);
     if let Some(error) = failure {

@@ -8,12 +8,12 @@ const POINTER: &str = "CURRENT_STATE";
 const PREFIX: &str = "state-";
 pub(super) const FIRST: &str = "state-0000000001";
 
-/// The live directory's name.
+/// Returns the name of the live state directory.
 pub(super) fn current(dir: &Path) -> Result<String, StoreError> {
     let path = dir.join(POINTER);
     let text = fs::read_to_string(&path)
         .map_err(|error| StoreError::Damaged { path: path.clone(), what: format!("it cannot be read: {error}") })?;
-    // Line one is the name, line two its checksum: a torn pointer must not name an old directory.
+    // Line one is the name and line two its checksum, so that a torn file cannot name an old directory.
     let name = text.split_once('\n').filter(|(name, crc)| *crc == checksum(name)).map(|(name, _)| name.to_owned());
     match name.filter(|name| number(name).is_some()) {
         Some(name) => Ok(name),
@@ -21,7 +21,7 @@ pub(super) fn current(dir: &Path) -> Result<String, StoreError> {
     }
 }
 
-/// Makes `name` the live one. Durable when it returns.
+/// Durably makes `name` the live state directory.
 pub(super) fn set_current(dir: &Path, name: &str) -> Result<(), StoreError> {
     let path = dir.join(POINTER);
     durable::write_file(&path, format!("{name}\n{}", checksum(name)).as_bytes()).map_err(StoreError::io("write", path))
@@ -33,7 +33,7 @@ pub(super) fn next(name: &str) -> String {
     format!("{PREFIX}{next:010}")
 }
 
-/// Removes the directories of installs that did not finish, and of states that were replaced.
+/// Removes all state directories but `live`: those of unfinished snapshot installations and of replaced states.
 pub(super) fn remove_others(dir: &Path, live: &str) -> Result<(), StoreError> {
     for name in durable::names(dir, PREFIX).map_err(StoreError::io("list", dir))? {
         if name != live {

@@ -27,9 +27,9 @@ use crate::{
     state::{RowChange, State},
 };
 
-/// Entries applied under one write lock: readers wait this long at most.
+/// Maximum entries applied under one write lock, which bounds how long readers wait.
 const BATCH_ENTRIES: usize = 256;
-/// Entries that may take longer than a heartbeat should wait.
+/// Larger batches could delay heartbeats, so they are applied with `block_in_place`.
 const LONG_BATCH: usize = 32;
 
 type Responder = Option<ApplyResponder<TypeConfig>>;
@@ -47,7 +47,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
-        // Everything comes out of one read of the log, so waiting for a full batch does not delay the first.
+        // All entries come from one read of the log, so waiting for a full batch does not delay the first.
         let mut batches = entries.chunks(BATCH_ENTRIES);
         while let Some(batch) = batches.next().await {
             let batch: Vec<EntryResponder<TypeConfig>> = batch.into_iter().collect::<Result<_, _>>()?;
@@ -60,7 +60,8 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         Ok(())
     }
 
-    /// A snapshot that fails ends the process, so one that does not fit is put off. openraft asks again.
+    /// Defers a snapshot that would not fit on disk, because a failed snapshot stops the process. openraft retries
+    /// later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         if !force && DiskSpace::measure(&self.dir).is_ok_and(|space| !space.fits_snapshot()) {
             tracing::debug!("the snapshot is put off: the file system has no room for it");
@@ -78,7 +79,8 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, handle: SnapshotHandle) -> Result<(), io::Error> {
         let started = Instant::now();
         giving_the_thread_away(|| self.install(meta, &handle)).inspect_err(|error| {
-            // The old state is whole, but openraft cut the log for the new one; only a restart sorts that out.
+            // The old state is intact, but openraft has already dropped log entries for the new one. Only a restart
+            // recovers.
             self.fatal.fail("cannot install a snapshot", error);
         })?;
         tracing::info!(last_log = ?meta.last_log_id, took = ?started.elapsed(), "installed a snapshot");
@@ -90,7 +92,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 }
 
-/// What one batch leads to.
+/// The results of applying one batch.
 #[derive(Default)]
 struct Effects {
     rows: Vec<RowChange>,
@@ -114,14 +116,14 @@ impl StateStore {
                 effects
             })
         };
-        // The state panics rather than diverge (a command of a newer version, a broken invariant). openraft would only
-        // lose its worker; the process must stop.
+        // The state machine panics rather than diverge (a command of a newer version, a broken invariant). A panic
+        // would only kill openraft's worker, so stop the whole process.
         let effects = catch_unwind(AssertUnwindSafe(effects)).inspect_err(|panic| {
             self.fatal.call(&format!("cannot apply the log: {}", panic_text(&**panic)));
         });
         let effects = effects.map_err(|panic| io::Error::other(panic_text(&*panic)))?;
         if self.mark.membership.membership().get_joint_config().len() > 1 {
-            // Nobody was answered yet: the second step is not proposed.
+            // No reply was sent yet, so the final membership cannot have been proposed.
             self.links.between_two_sets_of_voters();
         }
         let mark = &self.mark;
@@ -141,7 +143,7 @@ impl StateStore {
         if let Some(last) = &self.mark.last_applied {
             self.steps.applied(last.index, began);
         }
-        // Last: who is answered finds the state there, in memory and in a backup.
+        // Reply last, so that a caller who got a reply finds the change both in memory and in a backup.
         for (responder, reply) in effects.replies {
             if let Some(responder) = responder {
                 responder.send(reply);
@@ -151,7 +153,7 @@ impl StateStore {
     }
 
     pub(super) fn install(&mut self, meta: &SnapshotMeta, handle: &SnapshotHandle) -> Result<(), StoreError> {
-        // First the snapshot is kept: a crash from here on finds it at start-up and installs it.
+        // Persist the snapshot first: after a crash from here on, startup finds and installs it.
         let step = |number| self.links.installed(number).map_err(StoreError::io("install into", self.dir.clone()));
         self.snapshots.adopt(handle)?;
         step(1)?;
@@ -176,12 +178,12 @@ impl StateStore {
     }
 }
 
-/// Runs what takes long; the other tasks of the Raft thread go on on another one.
+/// Runs long blocking work with `block_in_place`, so that the Raft thread's other tasks continue on another thread.
 fn giving_the_thread_away<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        // A test's own thread: nobody else is on it.
+        // Single-threaded runtimes, used only in tests, do not support `block_in_place`.
         _ => work(),
     }
 }
@@ -196,7 +198,7 @@ fn apply_entry(state: &mut State, mark: &mut Mark, entry: Entry, responder: Resp
         }
         EntryPayload::Normal(proposal) => {
             let revision = Revision(entry.log_id.index);
-            // Proposals race to the log after they are stamped; log time itself never goes back.
+            // Proposals may reach the log out of stamp order, and log time must never go back.
             mark.log_time = mark.log_time.max(proposal.log_time);
             mark.revision = revision;
             let applied = state.apply(revision, mark.log_time, &proposal.command);
@@ -210,7 +212,8 @@ fn apply_entry(state: &mut State, mark: &mut Mark, entry: Entry, responder: Resp
     effects.replies.push((responder, reply));
 }
 
-/// Makes a state directory out of a snapshot. Table files never change and are linked; the rest RocksDB writes to.
+/// Creates a state directory from a snapshot. Immutable table files are hard-linked; the others are copied, because
+/// RocksDB modifies them.
 fn stage(handle: &SnapshotHandle, to: &Path) -> Result<(), StoreError> {
     durable::remove_dir(to).map_err(StoreError::io("clear", to))?;
     durable::make_dir(to).map_err(StoreError::io("create", to))?;

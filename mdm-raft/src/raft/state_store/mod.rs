@@ -1,8 +1,8 @@
 //! The applied state: `State` in memory for reads, the same rows on `state.db` so that a restart need not replay.
 //!
 //! openraft's state-machine worker owns [`StateStore`] and is the only writer. Many entries become one unsynced RocksDB
-//! batch (`pending`): row changes, revision, log time, last applied, membership. What a power cut takes from it the Raft log
-//! gives back, because the log is cut only below a snapshot that is on disk.
+//! batch (`pending`): row changes, revision, log time, last applied, membership. Batches lost in a power failure are
+//! replayed from the Raft log, which is purged only up to a durable snapshot.
 //!
 //! ```text
 //! CURRENT_STATE          names the live directory, replaced durably
@@ -45,7 +45,7 @@ pub struct StateStore {
 }
 
 impl StateStore {
-    /// Makes an empty state in `dir`; whatever is there goes.
+    /// Creates an empty state in `dir`, replacing any existing one.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -57,7 +57,7 @@ impl StateStore {
         directory::set_current(dir, directory::FIRST)
     }
 
-    /// As [`create`](Self::create), with a state in it; returns its database.
+    /// Like [`create`](Self::create), but initialised with `state`. Returns the open database.
     pub(super) fn create_with(
         dir: &Path,
         identity: StoreIdentity,
@@ -95,24 +95,24 @@ impl StateStore {
         })
     }
 
-    /// Puts in the seam for fault injection.
+    /// Sets the fault injection hooks.
     #[must_use]
     pub fn with_links(self, links: Links) -> Self {
         Self { links, ..self }
     }
 
-    /// Says there when entries are applied.
+    /// Makes the store record its apply times in `steps`.
     #[must_use]
     pub(in crate::raft) fn with_steps(self, steps: Steps) -> Self {
         Self { steps, ..self }
     }
 
-    /// The state for readers.
+    /// Returns a read handle on the applied state.
     pub fn shared(&self) -> SharedState {
         self.shared.clone()
     }
 
-    /// Where received snapshots are staged.
+    /// Returns the snapshot store, where received snapshots are staged.
     pub fn snapshots(&self) -> Arc<SnapshotStore> {
         self.snapshots.clone()
     }

@@ -1,8 +1,9 @@
 //! Applied changes that are not in `state.db` yet.
 //!
-//! Most rows that a command writes are overwritten or deleted by the next few: the position, the session, the kept outcome. So
-//! changes are collected here, and only the last value of each row goes to RocksDB, in one atomic batch with the mark. A crash
-//! loses them as it loses RocksDB's own unsynced buffer, and the log applies them again.
+//! Most rows that a command writes are overwritten or deleted by the next few commands: the position, the session, the
+//! cached outcome. So changes are buffered here, and only the last value of each row goes to RocksDB, in one atomic
+//! batch with the applied position. A crash loses them, like RocksDB's own unsynced buffer, and they are replayed from
+//! the log.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +17,9 @@ const WRITE_AFTER_BYTES: usize = 256 << 10;
 pub(super) struct Pending {
     /// The last value of each changed row; `None` deletes it.
     pub(super) rows: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
-    /// How far the state is with these rows; `None` if there is nothing to write.
+    /// The applied position that includes these rows; `None` if there is nothing to write.
     pub(super) mark: Option<Mark>,
-    /// Overwritten changes count too, so that this also bounds what a restart applies again.
+    /// Bytes of all buffered changes. Overwritten ones count too, so that this also bounds the replay after a restart.
     bytes: usize,
 }
 

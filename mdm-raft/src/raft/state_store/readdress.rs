@@ -1,4 +1,4 @@
-//! Changing the addresses of members in the applied state of a member that does not run (`raft::stopped`).
+//! Rewrites member addresses in the applied state of a stopped member (`raft::stopped`).
 
 use std::path::Path;
 
@@ -15,12 +15,13 @@ impl StateStore {
         self.mark.membership.membership()
     }
 
-    /// Replaces the membership by what `change` makes of it, durably, here and in the snapshot.
+    /// Durably replaces the membership with the result of `change`, in both the state and the snapshot.
     pub(in crate::raft) fn readdress(
         &mut self,
         change: &dyn Fn(&Membership) -> Option<Membership>,
     ) -> Result<(), StoreError> {
-        // A crash may have left a state older than the snapshot; the next start would install that, with the old addresses.
+        // A crash may have left the state older than the snapshot. Install it now, or the next start would, with the
+        // old addresses.
         if let Some(newer) = self.snapshots.current().filter(|kept| kept.last_log() > self.mark.last_applied) {
             self.install(&newer.meta(), &newer)?;
         }
@@ -29,7 +30,7 @@ impl StateStore {
             self.mark.membership = StoredMembership::new(*stored.log_id(), changed);
             self.database.save(&self.mark)?;
         }
-        // A lagging member gets its membership from the snapshot. A new one is made of the state, and the old one goes.
+        // A lagging member gets its membership from the snapshot, so replace an outdated snapshot too.
         let outdated =
             self.snapshots.current().is_some_and(|kept| change(kept.meta().last_membership.membership()).is_some());
         if outdated {

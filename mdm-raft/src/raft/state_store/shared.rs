@@ -1,4 +1,4 @@
-//! The state as readers see it. The lock stays inside: readers pass a function and get what it returns.
+//! Shared read access to the applied state. Readers pass a closure, so the lock guard never escapes.
 
 use std::{
     sync::{
@@ -20,11 +20,11 @@ use crate::{
     state::{MapEvent, State},
 };
 
-/// Batches of events a slow subscriber may fall behind before it is told to relist. A batch is one command's, and one
-/// round of the log may have as many commands.
+/// How many event batches a subscriber may lag before it must relist. Each command makes one batch, and one replication
+/// round may have this many commands.
 const EVENT_BATCHES: usize = PROPOSALS;
 
-/// What a subscriber is told of applied commands, in their order.
+/// A notification of applied changes, sent to subscribers in log order.
 #[derive(Clone, Debug)]
 pub enum Committed {
     /// A command changed the map.
@@ -34,7 +34,7 @@ pub enum Committed {
         /// What it changed.
         events: Arc<[MapEvent]>,
     },
-    /// A snapshot replaced the state: list again.
+    /// A snapshot replaced the state, so subscribers must relist.
     Replaced {
         /// The revision of the new state.
         revision: Revision,
@@ -46,14 +46,14 @@ pub enum Committed {
 pub struct SharedState(Arc<Shared>);
 
 struct Shared {
-    // Read often and shortly, written once a batch.
+    // Read often and briefly; written once per batch.
     state: RwLock<Versioned>,
-    /// Of the cluster in `state`, beside it: each request asks for it, and must not wait for an apply.
+    /// The cluster generation, copied out of `state` because every request reads it and must not wait for an apply.
     generation: AtomicU64,
     /// See [`SharedState::map_revision`].
     map_revision: AtomicU64,
     clock: Mutex<LogClock>,
-    /// The rows on disk, for a backup: it must not hold up applying as a read of the state would.
+    /// The database that backups read. Reading `state` for that long would block apply.
     database: Mutex<Arc<StateDatabase>>,
     events: broadcast::Sender<Committed>,
 }
@@ -75,31 +75,32 @@ impl SharedState {
         }))
     }
 
-    /// Runs `f` on the state as applied so far and says at which revision that was. Keep it short: applying waits.
+    /// Runs `f` on the applied state and returns its result with the state's revision. Keep `f` short, because it
+    /// blocks apply.
     pub fn read<T>(&self, f: impl FnOnce(&State) -> T) -> (Revision, T) {
         let versioned = self.0.state.read().unwrap_or_else(PoisonError::into_inner);
         (versioned.revision, f(&versioned.state))
     }
 
-    /// Everything applied from now on. Subscribe first and read the state after: what the state had already is told
-    /// by its revision.
+    /// Subscribes to changes applied from now on. Subscribe before reading the state, then skip events up to the
+    /// revision that was read.
     pub fn subscribe(&self) -> broadcast::Receiver<Committed> {
         self.0.events.subscribe()
     }
 
-    /// Log time now, as this member would stamp a command.
+    /// Returns the current log time, as this member would stamp a command.
     pub fn log_time(&self) -> LogTime {
         self.clock().now(Instant::now())
     }
 
-    /// Puts the clock forward to what an SDS has counted.
+    /// Advances log time to at least `heard`, the value reported by an SDS.
     pub fn catch_up(&self, heard: LogTime) -> Result<(), TooFarAhead> {
         self.clock().catch_up(heard, Instant::now())
     }
 
-    /// Changes the state under the lock; `f` returns what it did.
+    /// Runs `f` on the state under the write lock and returns its result.
     pub(super) fn apply<T>(&self, f: impl FnOnce(&mut State, &mut Revision) -> T) -> T {
-        // A panic in apply ends the worker and with it the process: nobody reads a half-applied state for long.
+        // Ignore lock poisoning: a panic in apply stops the process, so a half-applied state is not read for long.
         let mut versioned = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
         let Versioned { state, revision } = &mut *versioned;
         let done = f(state, revision);
@@ -112,12 +113,12 @@ impl SharedState {
         ClusterGeneration(self.0.generation.load(Ordering::Acquire))
     }
 
-    /// No command after this one that was answered here has changed the map.
+    /// Returns a revision after which no command answered by this member has changed the cluster map.
     pub fn map_revision(&self) -> Revision {
         Revision(self.0.map_revision.load(Ordering::Acquire))
     }
 
-    /// Everything applied so far, as rows on disk.
+    /// Returns the database of the applied state.
     pub(in crate::raft) fn database(&self) -> Arc<StateDatabase> {
         self.0.database.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -135,7 +136,7 @@ impl SharedState {
     pub(super) fn publish(&self, committed: Committed) {
         let (Committed::Changed { revision, .. } | Committed::Replaced { revision }) = &committed;
         self.0.map_revision.store(revision.get(), Ordering::Release);
-        // No subscriber is no error.
+        // Having no subscribers is not an error.
         drop(self.0.events.send(committed));
     }
 

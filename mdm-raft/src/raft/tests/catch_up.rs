@@ -1,5 +1,5 @@
-//! A member that was away for long: it gets a snapshot while the leader serves, an install cut short at any step is done
-//! again, and the disk space of a log that was cut comes back.
+//! Catch-up after a long absence: the member gets a snapshot while the leader keeps serving, an installation
+//! interrupted at any step is repeated, and the disk space of purged log entries is reclaimed.
 
 use std::{
     fs,
@@ -17,13 +17,13 @@ fn disk_bytes(dir: &Path) -> u64 {
     let sizes = entries.unwrap_or_default().into_iter().map(|entry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => disk_bytes(&entry.path()),
         Ok(meta) => meta.len(),
-        // Gone since it was listed.
+        // The file was deleted after it was listed.
         Err(_) => 0,
     });
     sizes.sum()
 }
 
-/// Commands in flight, as of many clients.
+/// Commands in flight, to simulate many clients.
 const WINDOW: u64 = 256;
 
 /// Proposes `count` commands that leave the state small and the log long.
@@ -35,7 +35,8 @@ async fn propose_many(cluster: &Cluster, count: u64) {
     }
 }
 
-/// `away` commands while one member is down, snapshots every `snapshot_after`.
+/// Runs `away` commands while one member is down, with a snapshot every `snapshot_after`, and checks that the member
+/// catches up.
 async fn away_for(away: u64, snapshot_after: u64) {
     let mut cluster = Cluster::with_lasting_leader(snapshot_after).await;
     let leader = cluster.leader().await;
@@ -101,7 +102,7 @@ async fn an_install_cut_short_at_any_step_is_done_again() {
         let group = cluster.0[leader].group().clone();
         until("a cut log", || group.status().purged.filter(|id| id.index > 20)).await;
 
-        // It fails at the step and ends, with the disk as it is then.
+        // Start the member with a fault that stops it at this step and leaves its files as they are then.
         let failed = Arc::new(Mutex::new(None));
         let member = &mut cluster.0[lagging];
         let mut config = GroupConfig::new(super::kit::CLUSTER, member.identity.node, member.address);
@@ -132,7 +133,7 @@ async fn an_install_cut_short_at_any_step_is_done_again() {
     }
 }
 
-/// Long commands, refused by the state: they fill nothing but the log.
+/// Uses large commands that the state machine refuses, so that only the log grows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_space_of_a_cut_log_comes_back() {
     const BYTES: usize = 64 << 10;
@@ -141,7 +142,7 @@ async fn the_space_of_a_cut_log_comes_back() {
     let group = cluster.0[0].group().clone();
     let log = cluster.0[0].dir.path().join("raft.db");
     let mut most = 0;
-    // Random: it must not compress.
+    // Use random text, which does not compress well.
     let letters: String = (0..2 * BYTES).map(|_| rand::random_range('a'..='z')).collect();
     for _ in 0..COMMANDS / 16 {
         let long = || letters[rand::random_range(0..BYTES)..][..BYTES].to_owned();
@@ -157,8 +158,9 @@ async fn the_space_of_a_cut_log_comes_back() {
         Some(status.last_log? - status.purged?.index).filter(|kept| *kept <= 200)
     };
     let kept = until("a cut log", kept).await;
-    // The store reclaims, and RocksDB deletes, in the background: on a busy disk that is later. In the end there are the kept
-    // entries (13 MB), and what was appended since the last round began (16 MiB), at most once as a log and once as a table.
+    // Reclaiming and RocksDB's file deletion run in the background, which takes longer on a busy disk. What remains is
+    // the kept entries (13 MB) and the appends since the last round began (16 MiB), each at most once in a WAL and once
+    // in a table.
     let left = until("its space", || Some(disk_bytes(&log)).filter(|left| *left < written / 2)).await;
     println!("{written} bytes written; raft.db had {most} at most and has {left} with {kept} entries");
     cluster.stop().await;

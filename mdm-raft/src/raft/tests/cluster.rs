@@ -43,7 +43,7 @@ async fn who_missed_what_was_cut_gets_a_snapshot() {
     let purged = || cluster.0[leader].group().status().purged.filter(|id| id.index > 20);
     until("a cut log", purged).await;
 
-    // Cut off until the test listens, or the snapshot could come unseen.
+    // Partition the member until the test has subscribed, or the snapshot could arrive unobserved.
     cluster.0[lagging].links.cut();
     cluster.0[lagging].start().await;
     let mut events = cluster.0[lagging].group().subscribe();
@@ -127,7 +127,7 @@ async fn a_clean_shutdown_hands_over_first() {
         cluster.propose(domain("after")).await;
         println!("writes again {} ms after the leader was told to stop", began.elapsed().as_millis());
     });
-    // An election would not have begun before the lease of the old leader ended.
+    // Without a transfer, no election would start before the old leader's lease expired.
     assert!(cluster.0[leader].group.is_none());
     cluster.everybody_has("after").await;
     cluster.stop().await;
@@ -156,13 +156,13 @@ async fn who_is_cut_off_knows_it_and_the_others_hear_of_one_another() {
     let mut cluster = Cluster::start(3, 10_000).await;
     let leader = cluster.leader().await;
     let long = Duration::from_secs(2);
-    // Both believe for good what they knew last: one that it follows a leader, one that it leads.
+    // A partitioned member keeps its last role in openraft. Test both a follower and the leader.
     for cut in [(leader + 1) % 3, leader] {
         cluster.0[cut].links.cut();
         until("silence", || (cluster.0[cut].group().silence() > long).then_some(())).await;
         let others = cluster.0.iter().enumerate().filter(|(member, _)| *member != cut);
         for (_, member) in others {
-            // They may have to elect first.
+            // The others may have to elect a leader first.
             cluster.leader().await;
             let heard = until("news", || (member.group().silence() < long).then_some(()));
             tokio::time::timeout(2 * long, heard).await.expect("the others hear of one another");

@@ -25,7 +25,7 @@ use crate::{
 
 const CHILD_DIRECTORY: &str = "PFLEX_TEST_CRASH_DIR";
 
-/// Not a test: what the next one runs in a process of its own and kills.
+/// Not a test: the child process that the next test starts and kills.
 #[test]
 #[ignore = "run by killed_while_appending"]
 fn child_appends_until_killed() {
@@ -76,16 +76,16 @@ fn killed_while_appending_it_has_all_it_acknowledged() {
     assert!(acknowledged > 0);
 }
 
-/// What a power cut leaves at least.
+/// The data that is sure to survive a power loss.
 #[derive(Clone, Default)]
 struct Kept {
     /// How long each write-ahead log was before the last sync.
     lengths: HashMap<String, u64>,
-    /// The mark as it was then: it tells of the sync before, which those lengths cover.
+    /// The sync mark at that time. It describes the previous sync, which those lengths cover.
     mark: Vec<u8>,
 }
 
-/// Notes it at each sync.
+/// A `WalSync` that updates `Kept` at each sync. With `lies` it skips the sync.
 struct Noting {
     real: Box<dyn WalSync>,
     lies: bool,
@@ -111,7 +111,7 @@ impl WalSync for Noting {
 fn wal_lengths(dir: &Path) -> HashMap<String, u64> {
     let files = fs::read_dir(dir).unwrap().map(Result::unwrap);
     let named = files.map(|file| (file.file_name().into_string().unwrap(), file.path()));
-    // A file may go between listing and asking.
+    // A file may be deleted between the listing and the `metadata` call.
     named
         .filter(|(name, _)| name.ends_with(".log"))
         .filter_map(|(n, p)| Some((n, fs::metadata(p).ok()?.len())))
@@ -122,8 +122,8 @@ fn now(dir: &Path) -> Kept {
     Kept { lengths: wal_lengths(dir), mark: fs::read(dir.join("synced-up-to")).unwrap() }
 }
 
-/// Copies the directory as a power cut at this moment may leave it: of each write-ahead log what was synced, and of the
-/// rest any part, zeros, garbage or what stood there before.
+/// Copies the directory as a power loss may leave it. Each write-ahead log keeps its synced part; the rest may be
+/// truncated or replaced by zeros, garbage or stale data.
 fn power_cut(from: &Path, to: &Path, synced: &Kept, rng: &mut impl rand::Rng) {
     fs::create_dir_all(to).unwrap();
     for file in fs::read_dir(from).unwrap().map(Result::unwrap) {
@@ -142,7 +142,7 @@ fn power_cut(from: &Path, to: &Path, synced: &Kept, rng: &mut impl rand::Rng) {
     }
 }
 
-/// Appends and votes at random, cuts the power, and says what is wrong with what is left.
+/// Appends and votes at random, simulates a power loss, and returns an error if acknowledged data is missing.
 async fn one_power_cut(seed: u64, lies: bool) -> Result<(), String> {
     let mut rng = testing::rng(seed);
     let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -207,8 +207,8 @@ async fn the_power_cut_test_sees_a_sync_that_does_nothing() {
     assert!(found > 0, "a disk that never syncs went unnoticed");
 }
 
-/// The write-ahead log is cut back only behind what was synced, whatever has become of that. A log without its mark shows
-/// that it is the mark which notices.
+/// Damage to the synced part of a write-ahead log is refused, never truncated away. A control without the sync mark
+/// shows that the mark is what detects it.
 #[tokio::test]
 async fn what_was_synced_and_is_gone_is_noticed_and_left_as_it_is() {
     let mut unnoticed_without_mark = 0;
@@ -220,7 +220,7 @@ async fn what_was_synced_and_is_gone_is_noticed_and_left_as_it_is() {
         for index in 0..50 {
             append(&mut store, [entry(1, index)]).await.unwrap().await.unwrap().unwrap();
         }
-        // Killed: a clean close may flush the memtable and leave nothing in the write-ahead log.
+        // Copy the open database, as after a kill: a clean close may flush the memtable and empty the write-ahead log.
         let (database, after) = (dir.path().join("raft.db"), tempfile::tempdir().unwrap());
         let all = now(&database);
         power_cut(&database, &after.path().join("raft.db"), &all, &mut rng);
@@ -230,7 +230,7 @@ async fn what_was_synced_and_is_gone_is_noticed_and_left_as_it_is() {
         let path = after.path().join("raft.db").join(name);
         let mut bytes = fs::read(&path).unwrap();
         let from = rng.random_range(*length / 4..*length) as usize;
-        // Zeros over zeros are no damage.
+        // Repeat until a byte changes, since zeroing zeros is no damage.
         let whole = bytes.clone();
         while bytes == whole {
             match rng.random_range(0..4) {
@@ -256,7 +256,7 @@ async fn what_was_synced_and_is_gone_is_noticed_and_left_as_it_is() {
     assert!(unnoticed_without_mark > 0);
 }
 
-/// `state.db` is never synced between snapshots; the log has what a power cut takes from it.
+/// `state.db` is never synced between snapshots; what a power loss takes from it is replayed from the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_state_lost_is_replayed_from_the_log() {
     for seed in Seeds::new(5) {
@@ -268,7 +268,8 @@ async fn what_the_state_lost_is_replayed_from_the_log() {
         member.kill().await;
         for state in fs::read_dir(member.dir.path()).unwrap().map(Result::unwrap) {
             if state.file_name().to_string_lossy().starts_with("state-") {
-                // Only the newest: RocksDB syncs a closed one before it flushes what the next ones go on from.
+                // Damage only the newest WAL: RocksDB syncs a closed WAL before it flushes data that later ones depend
+                // on.
                 if let Some(name) = wal_lengths(&state.path()).into_keys().max() {
                     let path = state.path().join(name);
                     let mut bytes = fs::read(&path).unwrap();

@@ -22,7 +22,7 @@ use crate::{
 const STEPS: usize = 8;
 const WRITERS: usize = 12;
 
-/// What the clients know, and how they find the members.
+/// State shared by the test's clients: the members, and the acknowledged writes and stale reads seen.
 #[derive(Default)]
 struct World {
     members: Mutex<Vec<Option<RaftGroup>>>,
@@ -47,7 +47,8 @@ impl World {
     }
 }
 
-/// Asks any member, also ones that are cut off or do not lead, to write, and then to show what was acknowledged.
+/// Alternates writes and linearizable reads at random members, including followers and partitioned ones, and records
+/// stale reads.
 async fn client(world: Arc<World>, number: usize) {
     for attempt in 0.. {
         if world.over.load(Ordering::Relaxed) {
@@ -59,13 +60,13 @@ async fn client(world: Arc<World>, number: usize) {
             world.acknowledged.lock().unwrap().insert(name);
         }
         let Some(group) = world.pick() else { continue };
-        // Taken before the read begins: all of it must be seen.
+        // Every write acknowledged before the read begins must be visible to it.
         let known = world.acknowledged.lock().unwrap().clone();
         let unseen = |state: &State| known.iter().find(|name| state.domain_by_name(name).is_none()).cloned();
         if let Ok((_, Some(name))) = group.read(unseen).await {
             world.stale.lock().unwrap().push(name);
         }
-        // Followers refuse at once; the clients should not only spin.
+        // Followers refuse at once, so pause to avoid spinning.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -104,7 +105,7 @@ async fn restart(cluster: &mut Cluster, world: &World, member: usize) {
 async fn nothing_acknowledged_is_lost_and_no_read_is_stale() {
     for seed in Seeds::new(1) {
         let mut rng = testing::rng(seed);
-        // Small enough that snapshots and cuts happen all the time.
+        // The threshold is small enough that snapshots and log purges happen all the time.
         let mut cluster = Cluster::start(3, 40).await;
         let world = Arc::new(World::default());
         world.follow(&cluster);
@@ -129,7 +130,7 @@ async fn nothing_acknowledged_is_lost_and_no_read_is_stale() {
         println!("{acknowledged} acknowledged writes through {STEPS} faults");
         assert!(acknowledged > 0);
 
-        // The checker notices one that is not there.
+        // Verify that the checker detects a missing write.
         world.acknowledged.lock().unwrap().insert("planted".into());
         let group = cluster.0[0].group();
         assert_eq!(group.read_stale(|state| world.missing(state)).1, ["planted"]);

@@ -1,4 +1,4 @@
-//! Five members lose any two, as crashes take them, and keep what they acknowledged.
+//! A Raft group of five survives the crash of any two members without losing acknowledged commands.
 
 use super::kit::{Cluster, domain, has, states_differing};
 
@@ -14,7 +14,7 @@ async fn five_members_survive_the_crash_of_each_two_of_them() {
             cluster.propose(domain(&name)).await;
             acknowledged.push(name);
         }
-        // Right after the answer: two of the three that wrote it may be these.
+        // Kill right after the acknowledgement, when these may be two of the only three members with the entry.
         cluster.0[a].kill().await;
         cluster.0[b].kill().await;
         let name = format!("without-{a}-{b}");

@@ -71,7 +71,7 @@ pub(super) struct Member {
     pub(super) group: Option<RaftGroup>,
     snapshot_after: u64,
     extra_election_ms: u64,
-    /// Bound but not listening, so that the kernel gives the port to nobody else while the member is down.
+    /// Bound but not listening, so that the kernel does not reassign the port while the member is down.
     _port: TcpSocket,
 }
 
@@ -106,7 +106,7 @@ impl Member {
         config.snapshot_after = self.snapshot_after;
         config.extra_election_ms = self.extra_election_ms;
         config.propose_timeout = Duration::from_secs(3);
-        // A member of before that was killed may still be closing its databases in the background; a process could not.
+        // A killed member may still be closing its databases in the background, unlike a killed process.
         let deadline = std::time::Instant::now() + PATIENCE;
         self.group = loop {
             match RaftGroup::open(self.dir.path(), config.clone()).await {
@@ -118,7 +118,7 @@ impl Member {
         };
     }
 
-    /// Ends it as a crash would, seen from the others.
+    /// Stops the member without a leadership transfer, which looks like a crash to the others.
     pub(super) async fn kill(&mut self) {
         self.group.take().expect("runs").stop().await;
     }
@@ -140,7 +140,7 @@ impl Member {
 pub(super) struct Cluster(pub(super) Vec<Member>);
 
 impl Cluster {
-    /// Starts a group and gives it its first command.
+    /// Starts a Raft group and applies the cluster's bootstrap command.
     pub(super) async fn start(members: u64, snapshot_after: u64) -> Self {
         let mut cluster = Self(Vec::new());
         for node in 1..=members {
@@ -152,9 +152,10 @@ impl Cluster {
         cluster
     }
 
-    /// Three members whose first stays leader. In other groups a stall of half a second can bring an election.
+    /// Starts three members with long election timeouts, so that the first stays leader. With default timeouts a stall
+    /// of half a second can cause an election.
     pub(super) async fn with_lasting_leader(snapshot_after: u64) -> Self {
-        // It grows from one member: a first election among three may fail, and would be repeated only after a minute.
+        // Grow from one member: a first election among three may fail, and would be repeated only after a minute.
         let first = Member::patient(1, snapshot_after).await;
         let group = first.group().clone();
         group.bootstrap([(MdmId(1), first.node())].into()).await.unwrap();
@@ -173,12 +174,12 @@ impl Cluster {
         self.0.iter().filter_map(|member| member.group.as_ref())
     }
 
-    /// Which running, reachable member leads, once one does.
+    /// Waits until a running, reachable member is the leader, and returns its index.
     pub(super) async fn leader(&self) -> usize {
         until("a leader", || self.0.iter().position(|member| member.leads())).await
     }
 
-    /// Proposes until somebody applies it. Fit for commands that may be applied twice.
+    /// Retries `command` until a leader applies it. The command must be idempotent.
     pub(super) async fn propose(&self, command: Command) {
         let deadline = tokio::time::Instant::now() + PATIENCE;
         loop {
@@ -193,7 +194,7 @@ impl Cluster {
         }
     }
 
-    /// Reads until a leader answers, and says which member that was.
+    /// Retries a linearizable read until it succeeds. Also returns the index of the member that served it.
     pub(super) async fn read<T>(&self, look: impl Fn(&State) -> T) -> (usize, (Revision, T)) {
         let deadline = tokio::time::Instant::now() + PATIENCE;
         loop {
@@ -236,7 +237,7 @@ pub(super) fn has(group: &RaftGroup, name: &str) -> bool {
     group.read_stale(|state| state.domain_by_name(name).is_some()).1
 }
 
-/// Asks again and again until there is an answer.
+/// Polls `probe` until it returns a value, and panics on timeout.
 pub(super) async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + PATIENCE;
     loop {
@@ -248,7 +249,7 @@ pub(super) async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -
     }
 }
 
-/// Waits until all members applied the same, then compares the whole states.
+/// Waits until all members have the same revision, and returns how many states differ from the first member's.
 pub(super) async fn states_differing(cluster: &Cluster) -> usize {
     let same = || {
         let mut revisions: Vec<_> = cluster.running().map(|group| group.read_stale(|_| ()).0).collect();

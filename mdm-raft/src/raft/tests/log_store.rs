@@ -1,4 +1,4 @@
-//! The log store alone: group commit, a failing disk, damage, strangers.
+//! Tests of the log store alone: group commit, sync failures, corruption, and identity mismatches.
 
 use std::{
     io,
@@ -28,7 +28,7 @@ struct Gate {
 
 impl WalSync for Gate {
     fn sync(&mut self) -> io::Result<()> {
-        // The sender gone: the test is over, anything goes.
+        // Once the test has dropped the sender, let every sync succeed.
         if self.verdicts.recv().unwrap_or(true) { self.real.sync() } else { Err(io::Error::other("planted")) }
     }
 }
@@ -96,7 +96,7 @@ async fn the_first_failed_sync_fails_everything_and_stops_the_process() {
     verdicts.send(false).unwrap();
     assert!(first.await.unwrap().is_err());
     assert!(second.await.unwrap().is_err());
-    // Whatever the disk would say now, the store does not ask again.
+    // The store stays poisoned, even if the disk would now succeed.
     assert!(append(&mut store, [entry(1, 2)]).await.is_err());
     assert!(store.save_vote(&Vote::new(2, MdmId(1))).await.is_err());
     stopping.recv().unwrap();

@@ -1,4 +1,4 @@
-//! Who may be a member: changes online, and stores that may not speak (S18).
+//! Membership: online changes, and stores that must be refused (S18).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -34,8 +34,8 @@ async fn a_member_joins_and_another_leaves() {
     cluster.stop().await;
 }
 
-/// The leader dies between the two entries of a change. Until somebody takes the second step the group needs a majority of
-/// both sets of voters; nobody repeats the command here.
+/// The leader dies between the two entries of a voter change, leaving the Raft group in joint consensus. No client
+/// retries the command, so the next leader must finish the change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
     let (mut cluster, leader, leaving, goal, change) = loop {
@@ -71,7 +71,7 @@ async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
     until("the second step", || (finished(&cluster) == 2).then_some(())).await;
     cluster.propose(domain("after")).await;
 
-    // The dead leader had the second step in its log, and nobody else had: it takes the group's.
+    // Only the old leader's log has its own second entry. It must adopt the new leader's instead.
     cluster.0[leader].links.disarm();
     cluster.0[leader].links.mend();
     cluster.0[leader].start().await;
@@ -90,20 +90,20 @@ async fn a_store_made_anew_under_an_old_id_gets_no_vote() {
     cluster.0[lost].kill().await;
     cluster.0[dead].kill().await;
 
-    // The directory is gone; somebody makes a new one for the same member.
+    // Simulate a lost directory that is recreated under the same member id.
     let member = &mut cluster.0[lost];
     member.dir = tempfile::tempdir().unwrap();
     member.identity.store = StoreUuid(Uuid::from_u128(777));
     RaftGroup::create_store(member.dir.path(), member.identity).unwrap();
     member.start().await;
 
-    // With it the old leader would have a quorum. It must not.
+    // The recreated store must not count towards the old leader's quorum.
     let group = cluster.0[leader].group();
     assert!(group.propose(domain("never")).await.is_err());
     let amnesiac = cluster.0[lost].group().status();
     assert_eq!((amnesiac.last_log, amnesiac.role), (None, Role::Learner));
 
-    // The third comes back, and the group goes on without the stranger.
+    // The third member returns, and the Raft group continues without the recreated store.
     cluster.0[dead].start().await;
     cluster.propose(domain("after")).await;
     let others = || has(cluster.0[dead].group(), "after").then_some(());
@@ -131,7 +131,7 @@ async fn a_creation_that_was_cut_short_is_done_again() {
     let dir = tempfile::tempdir().unwrap();
     let first = super::kit::identity(1);
     RaftGroup::create_store(dir.path(), first).unwrap();
-    // As a crash before the last step leaves it.
+    // Simulate a crash before the last step of the creation.
     identity::write(dir.path(), first, identity::Phase::Creating).unwrap();
     let config = || {
         let mut config = GroupConfig::new(super::kit::CLUSTER, MdmId(1), ([127, 0, 0, 1], 0).into());
@@ -158,7 +158,7 @@ async fn a_taken_port_is_named() {
     member.group().stop().await;
 }
 
-/// It kept its certificate and its store, and says that it leads in a term of its own.
+/// The removed member still has its certificate and store, and claims leadership in a higher term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_member_takes_over_nothing_that_has_a_leader() {
     let mut cluster = Cluster::with_lasting_leader(10_000).await;

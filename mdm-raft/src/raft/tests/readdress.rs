@@ -1,4 +1,4 @@
-//! All members move to other addresses: in the files of each, without a leader.
+//! Offline change of all members' addresses, in each member's files and without a leader.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ fn renumber(cluster: &mut Cluster) -> BTreeMap<MdmId, MdmNode> {
 
 async fn stopped(cluster: &Cluster, index: usize) -> StoppedStore {
     let member = &cluster.0[index];
-    // A member that was killed may still be closing its databases; a process could not.
+    // A killed member may still be closing its databases, unlike a killed process.
     until("the store to be closed", || match StoppedStore::open(member.dir.path(), CLUSTER, member.identity.node) {
         Err(StoreError::InUse { .. } | StoreError::Mark(_)) => None,
         opened => Some(opened.unwrap()),
@@ -27,7 +27,7 @@ async fn stopped(cluster: &Cluster, index: usize) -> StoppedStore {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_whose_members_all_moved_has_a_leader_again() {
-    // So often that the membership stands in snapshots only.
+    // Snapshot so often that the membership entry is purged from the log.
     let mut cluster = Cluster::start(3, 20).await;
     cluster.propose_domains(0..60).await;
     cluster.everybody_has("d59").await;
@@ -40,7 +40,7 @@ async fn a_group_whose_members_all_moved_has_a_leader_again() {
         let mut store = stopped(&cluster, index).await;
         let before = store.members().unwrap();
         assert_ne!(before, moved);
-        // A stranger's store under a known id, and an unknown id, change nothing.
+        // A known id with another store uuid, and an unknown id, are both ignored.
         let stranger = MdmNode { store: Default::default(), ..moved[&MdmId(1)].clone() };
         store.readdress(&BTreeMap::from([(MdmId(1), stranger.clone()), (MdmId(9), stranger)])).unwrap();
         assert_eq!(store.members().unwrap(), before);
@@ -60,7 +60,7 @@ async fn a_group_whose_members_all_moved_has_a_leader_again() {
     cluster.stop().await;
 }
 
-/// A crash between the parts leaves a store that opens, and that the same change finishes.
+/// A crash between updating the state and the log leaves a store that opens, and repeating the change completes it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_a_crash_cut_short_is_finished_by_the_next() {
     let mut cluster = Cluster::start(1, 10_000).await;

@@ -1,4 +1,4 @@
-//! A store that cannot be trusted is refused, and what is said tells an operator what to do.
+//! A store that cannot be trusted is refused with a message that tells the operator what to do.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ pub(super) fn config(cluster: ClusterId, node: u64) -> GroupConfig {
     GroupConfig::new(cluster, MdmId(node), "127.0.0.1:0".parse().unwrap())
 }
 
-/// Why a member does not start, with all causes, as its last line says it.
+/// Returns the error message of a member that must fail to start.
 async fn refusal(dir: &Path, config: GroupConfig) -> String {
     match RaftGroup::open(dir, config).await {
         Ok(group) => {
@@ -48,7 +48,8 @@ pub(super) async fn store() -> TempDir {
     dir
 }
 
-/// While a process exits, a database that still closes aborts it: whoever fails to start would end with a signal.
+/// Dropping a member must close its databases synchronously. One that is still closing at exit aborts the process, so a
+/// failed start would end with a signal.
 #[tokio::test]
 async fn who_is_dropped_without_an_end_has_closed_its_databases() {
     let dir = store().await;
@@ -132,7 +133,7 @@ async fn a_lost_store_is_never_made_anew() {
     assert!(RaftGroup::create_store(dir.path(), identity(1)).is_err(), "what is left is never emptied to make room");
 }
 
-/// RocksDB reads for ever in a log with one bit of a record's type changed.
+/// RocksDB loops forever on a WAL in which one bit of a record's type is flipped.
 #[tokio::test]
 async fn a_damaged_record_hangs_nobody_and_what_the_state_lacks_comes_from_the_log() {
     for part in ["raft.db", "state"] {
@@ -160,7 +161,7 @@ async fn a_damaged_record_hangs_nobody_and_what_the_state_lacks_comes_from_the_l
     }
 }
 
-/// In it are the keys of the cluster.
+/// The store must be private, because it holds the cluster's keys.
 #[tokio::test]
 async fn a_store_is_its_owners_alone_also_one_of_before() {
     use std::{fs, os::unix::fs::PermissionsExt as _};

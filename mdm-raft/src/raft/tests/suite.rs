@@ -13,9 +13,9 @@ use crate::{
     raft::{FatalHook, RaftGroup, log_store::LogStore, state_store::StateStore, types::TypeConfig},
 };
 
-/// As members run.
+/// Builds the stores as a real member does.
 struct Builder;
-/// With a log that reads everything from the database.
+/// Builds the stores without the log's entry cache, so that all reads go to the database.
 struct Forgetful;
 
 impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Forgetful {
@@ -41,7 +41,7 @@ async fn openrafts_suite_passes() {
     Suite::test_all(Forgetful).await.unwrap();
 }
 
-/// A command this version does not know: applying less than the others would make the copies differ.
+/// Skipping a command of a newer version would make this member's state diverge from the others'.
 #[tokio::test]
 async fn a_command_of_a_newer_version_stops_the_process() {
     let (dir, _log, state) = Builder.build().await.unwrap();
