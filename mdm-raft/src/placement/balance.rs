@@ -1,9 +1,9 @@
-//! Chooses primaries: the device that answers a group's IO does more work than its backups, so each device should be
-//! primary of its share of the groups it holds.
+//! Balances primaries. A PG's primary does more work than its secondaries, so each device should be primary for a fair
+//! share of its PGs.
 //!
-//! Each copy of a group that may lead it is owed 1/c of the lead, c being how many may; a device is to lead the sum of
-//! what its copies are owed, rounded down or up. Parts of leads meet that exactly, so a whole-numbered solution exists
-//! (integrality of flows), and moving leads along augmenting paths finds it.
+//! Each of a PG's c eligible replicas is owed 1/c of the primary role. A device's share is the sum over its replicas,
+//! rounded down or up. The fractional assignment meets these shares exactly, so an integral one exists (flow
+//! integrality), and moving primary roles along augmenting paths finds it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,20 +11,21 @@ use pflex_proto::ids::DeviceId;
 
 use super::{Copies, count};
 
-/// A whole lead: what one to five copies are owed of it is a whole number.
+/// One primary role in fixed point: divisible by every replica count from one to five.
 const LEAD: u32 = 60;
 
-/// The leads to give away so that devices lead their shares, starting from who leads now: the first of each group. The
-/// others of a group are those that may take over. About `most` at a time, the plan of the rest being made anew then.
+/// Plans primary changes, as (PG index, new primary), that bring devices to their shares. Each PG lists its current
+/// primary first, then the replicas eligible to take over. Plans about `most` changes; call again for the rest.
 ///
-/// None while every device leads its share to within one: leads that moved for less would come and go with every copy.
+/// Returns nothing while every device is within one of its share and none that is owed a primary role has zero. A
+/// tighter bound would move primaries whenever a replica comes or goes.
 pub fn even_leads(groups: &[Copies], most: usize) -> Vec<(usize, DeviceId)> {
     let mut after = groups.to_vec();
     let mut leads = Leads::present(&after);
     if !leads.is_uneven() {
         return Vec::new();
     }
-    // Whole paths only: each leaves somebody nearer to its share, and nobody further from it.
+    // Apply only whole paths: each brings one device closer to its share and none further from it.
     let mut changed: BTreeSet<usize> = BTreeSet::new();
     while changed.len() < most {
         let Some(path) = leads.next_path(&after).filter(|path| !path.is_empty()) else { break };
@@ -37,10 +38,11 @@ pub fn even_leads(groups: &[Copies], most: usize) -> Vec<(usize, DeviceId)> {
     changed.into_iter().filter_map(moved).collect()
 }
 
-/// Reorders each group so that its primary comes first and every device leads its share.
+/// Reorders each PG's replicas so that the primary comes first and every device gets its share of primary roles.
 pub(super) fn spread_primaries(groups: &mut [Copies]) {
     let mut leads = Leads::new(groups);
-    // Each path takes one unit off somebody's excess or want, so this ends; the bound only guards against a bug.
+    // Each path reduces a device's excess or deficit by one, so the loop terminates; the bound only guards against a
+    // bug.
     for _ in 0..groups.len() {
         let Some(path) = leads.next_path(groups) else { return };
         for (group, device) in path {
@@ -49,9 +51,9 @@ pub(super) fn spread_primaries(groups: &mut [Copies]) {
     }
 }
 
-/// Who leads what.
+/// Each device's share of primary roles, and the PGs for which it is primary.
 struct Leads {
-    /// What the copies of each device are owed, in parts of [`LEAD`].
+    /// Each device's share, in units of 1/[`LEAD`] of a primary role.
     owed: BTreeMap<DeviceId, u32>,
     led: BTreeMap<DeviceId, BTreeSet<usize>>,
 }
@@ -67,7 +69,7 @@ impl Leads {
         Self { owed, led: BTreeMap::new() }
     }
 
-    /// As it is.
+    /// Starts from the current primaries.
     fn present(groups: &[Copies]) -> Self {
         let mut leads = Self::nobody(groups);
         for (at, group) in groups.iter().enumerate() {
@@ -78,11 +80,12 @@ impl Leads {
         leads
     }
 
-    /// Starts with the least busy copy of each group: close to even, so that few paths are needed.
+    /// Starts by making each PG's least loaded replica its primary. This is nearly balanced, so few paths are needed.
     fn new(groups: &mut [Copies]) -> Self {
         let mut leads = Self::nobody(groups);
         for (at, group) in groups.iter_mut().enumerate() {
-            // The smallest part of its share: leads/owed, compared crosswise in integers; among equals the present one.
+            // Pick the lowest ratio of primary roles to share, cross-multiplied to stay in integers. Ties keep the
+            // current primary.
             let least = (0..group.len()).min_by(|a, b| {
                 let part = |at: &usize, other: &usize| {
                     u64::from(leads.leads(group[*at])) * u64::from(count(&leads.owed, group[*other]))
@@ -100,13 +103,13 @@ impl Leads {
         self.led.get(&device).map_or(0, |groups| groups.len() as u32)
     }
 
-    /// Its share rounded down and up.
+    /// Returns the device's share, rounded down and up.
     fn share(&self, device: DeviceId) -> (u32, u32) {
         let owed = count(&self.owed, device);
         (owed / LEAD, owed.div_ceil(LEAD))
     }
 
-    /// Whether somebody is off its share by more than one, or leads nothing.
+    /// Whether a device is off its share by more than one, or has no primary role although it is owed one.
     fn is_uneven(&self) -> bool {
         self.owed.keys().any(|device| {
             let (leads, (low, high)) = (self.leads(*device), self.share(*device));
@@ -114,8 +117,8 @@ impl Leads {
         })
     }
 
-    /// The shortest chain of (group, its new primary) that takes a lead from a device above its share, or gives one to
-    /// a device below.
+    /// Returns the shortest augmenting path, as (PG, new primary), that takes a primary role from a device above its
+    /// share or gives one to a device below its share.
     fn next_path(&self, groups: &[Copies]) -> Option<Vec<(usize, DeviceId)>> {
         let mut able = Vec::new();
         for device in self.owed.keys().copied() {
@@ -137,7 +140,8 @@ impl Leads {
         from: &[DeviceId],
         wanted: impl Fn(DeviceId) -> bool,
     ) -> Option<Vec<(usize, DeviceId)>> {
-        // Where each device was reached from: the group that changes its primary, and who gives it up.
+        // Breadth-first search. For each device reached: the PG whose primary role it would get, and the current
+        // primary.
         let mut reached: BTreeMap<DeviceId, (usize, DeviceId)> = BTreeMap::new();
         let mut queue: VecDeque<DeviceId> = from.iter().copied().collect();
         while let Some(giver) = queue.pop_front() {
@@ -166,7 +170,7 @@ impl Leads {
     }
 }
 
-/// The chain back from `to` to where nobody was reached from.
+/// Follows `reached` back from `to` to a start device and returns the path.
 fn trace(reached: &BTreeMap<DeviceId, (usize, DeviceId)>, to: DeviceId) -> Vec<(usize, DeviceId)> {
     let mut path = Vec::new();
     let mut at = to;
@@ -190,7 +194,7 @@ mod tests {
 
     #[test]
     fn who_returns_gets_its_share_of_leads_and_nobody_else_loses_more() {
-        // Device 3 was away: 1 and 2 lead everything.
+        // Device 3 was down, so devices 1 and 2 hold all primary roles.
         let mut now = groups(&[&[1, 3], &[1, 3], &[1, 2], &[1, 2], &[2, 3], &[2, 3], &[2, 1], &[2, 1]]);
         let given = even_leads(&now, 100);
         assert!(given.iter().all(|(_, to)| *to == DeviceId(3)) && given.len() == 2, "{given:?}");

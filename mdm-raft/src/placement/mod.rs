@@ -1,12 +1,13 @@
-//! Where the copies of placement groups go: pure and deterministic, so every member computes the same.
+//! Assigns the replicas of placement groups (PGs) to devices. Pure and deterministic, so every MDM computes the same
+//! result.
 //!
-//! Promises, each a property test: never two copies of a group in one fault domain (I5); copies in proportion to
-//! capacity as far as that allows, to within one copy; primaries spread evenly; little more moves than has to when
-//! devices come and go; the same input gives the same output.
+//! Guarantees, each with a property test: no two replicas of a PG share a fault domain (I5); subject to that, replicas
+//! are proportional to capacity, to within one; primaries are spread evenly; adding or removing devices moves little
+//! more than the minimum; the same input gives the same output.
 //!
-//! Reading order: `place` (from nothing), `quota` (whose share is what), `rebalance` (from what is there), `plan`
-//! (that, with what it is good for), `rehome` (only what was lost), `balance` (who is primary, from nothing and from
-//! what is), `reach` (who is not, because clients do not reach it).
+//! Reading order: `place` (initial placement), `quota` (each device's share), `rebalance` (moves from an existing
+//! placement), `plan` (those moves with statistics), `rehome` (targets for lost replicas only), `balance` (choice of
+//! primaries), `reach` (moving primaries off devices that clients cannot reach).
 
 mod balance;
 mod plan;
@@ -29,7 +30,7 @@ pub use reach::{Miss, Missed, leads_in_reach};
 pub use rebalance::{Move, rebalance};
 pub use rehome::{Orphan, rehome};
 
-/// What fails together: the unit no two copies of a group share.
+/// Servers that fail together. No two replicas of a PG are in the same fault domain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum FaultDomain {
     /// All SDSs of a fault set.
@@ -38,28 +39,31 @@ pub enum FaultDomain {
     Sds(SdsId),
 }
 
-/// A device that may hold copies.
+/// A device that may hold replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Candidate {
     /// The device.
     pub device: DeviceId,
-    /// What it fails with.
+    /// The device's fault domain.
     pub domain: FaultDomain,
-    /// Its weight.
+    /// The device's capacity, which is its placement weight.
     pub capacity: ByteCount,
 }
 
-/// The copies of one group; the first is its primary.
+/// The devices with a replica of one PG; the first is the primary.
 pub type Copies = Vec<DeviceId>;
 
-/// Places `copies` copies of each of `pg_count` groups, or says `None` when the fault domains are too few.
+/// Computes the initial placement of `pg_count` PGs with `copies` replicas each. Returns `None` if there are too few
+/// fault domains.
 ///
-/// Each group begins on the device that is owed the largest part of its share, and goes on where it shares the fewest groups for the other's
-/// share: so the peers of a device, which rebuild it, are all others in proportion. What is then a few copies off its
-/// share is put right by `rebalance`; nothing is stored yet, so that costs nothing. Rejected: hashing alone (CRUSH,
-/// rendezvous), whose spread over few groups is uneven by tens of per cent, for statelessness we do not need: the table
-/// is authoritative. Rejected too: always the device with the least load for its weight; devices of one size then meet in
-/// every group and nobody else helps to rebuild them.
+/// A PG's first replica goes to the device with the largest unfilled fraction of its quota. Each further replica goes
+/// to the device that shares the fewest PGs with those already chosen, relative to its quota. So a lost device is
+/// rebuilt from all others in proportion. `rebalance` then corrects the small remaining deviations, which is free
+/// because no data is stored yet.
+///
+/// Rejected: pure hashing (CRUSH, rendezvous), which is uneven by tens of per cent with few PGs, and whose
+/// statelessness is not needed because the table is authoritative. Also rejected: always choosing the least loaded
+/// device, which makes equal-sized devices share all their PGs, so that no other device helps to rebuild them.
 pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate]) -> Option<Vec<Copies>> {
     let mut devices: Vec<Candidate> = candidates.iter().copied().filter(|c| c.capacity.get() > 0).collect();
     devices.sort_by_key(|candidate| candidate.device);
@@ -69,7 +73,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
     }
     let quotas = quota::quotas(pg_count, copies, &devices, &BTreeMap::new())?;
 
-    // By position in `devices`: the inner loop runs groups x copies x devices times inside one apply.
+    // Index by position in `devices` for speed: the inner loop runs PGs x replicas x devices times inside one apply.
     let quotas: Vec<u32> = devices.iter().map(|candidate| count(&quotas, candidate.device)).collect();
     let mut owed = quotas.clone();
     let mut together = vec![0_u32; devices.len() * devices.len()];
@@ -79,7 +83,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
         while chosen.len() < copies {
             let shared = |at: usize| -> u32 { chosen.iter().map(|other| together[at * devices.len() + other]).sum() };
             let key = |at: usize| {
-                // Parts of its share in 1/2^20: integers, so that every member computes the same.
+                // Fractions of the quota in units of 1/2^20. Integers keep the result identical on every member.
                 let part = |n: u32| (u64::from(n) << 20) / u64::from(quotas[at].max(1));
                 let hash = spread(pool, index, devices[at].device);
                 (owed[at] == 0, part(shared(at)), std::cmp::Reverse(part(owed[at])), hash, at)
@@ -104,7 +108,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
     Some(groups)
 }
 
-/// The number of things that fail independently among `candidates`.
+/// Returns the number of distinct fault domains among `candidates`.
 pub fn fault_domains(candidates: &[Candidate]) -> usize {
     candidates.iter().map(|candidate| candidate.domain).collect::<std::collections::BTreeSet<_>>().len()
 }
@@ -117,8 +121,8 @@ fn pair(a: DeviceId, b: DeviceId) -> (DeviceId, DeviceId) {
     if a < b { (a, b) } else { (b, a) }
 }
 
-/// A hash that breaks ties differently in every group. Its values need not stay the same between versions: what was
-/// placed is in the table.
+/// A hash that breaks ties differently in every PG. It need not be stable across versions, because placements are
+/// stored.
 fn spread(pool: PoolId, index: u32, device: DeviceId) -> u64 {
     let mut k = u64::from(pool.get()) << 40 ^ u64::from(index) << 20 ^ u64::from(device.get());
     k = (k ^ (k >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

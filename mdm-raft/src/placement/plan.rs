@@ -1,4 +1,4 @@
-//! A rebalance as it is shown to people: the moves, the least there can be, and how uneven it is before and after.
+//! A rebalance plan for display: the moves, a lower bound on their number, and the imbalance before and after.
 
 use std::collections::BTreeMap;
 
@@ -9,20 +9,20 @@ use super::{Candidate, Copies, Move, count, quota, rebalance};
 /// What a rebalance would do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// By group.
+    /// The moves, sorted by PG.
     pub moves: Vec<Move>,
-    /// Copies above the shares of the devices that hold them: no plan for these shares moves fewer.
+    /// Replicas in excess of their devices' quotas: a lower bound on the number of moves.
     pub least: u32,
-    /// How far the device that is furthest from its share is off now, in thousandths of that share. Devices that are no
-    /// candidates have no share and count only by their moves.
+    /// The largest deviation of a device from its quota before the moves, in thousandths of that quota. Devices that
+    /// are not candidates have no quota and are ignored here.
     pub imbalance_before: u32,
-    /// The same after the moves.
+    /// The largest deviation after the moves, in thousandths.
     pub imbalance_after: u32,
 }
 
-/// The moves of [`rebalance`] with what they are good for.
+/// Returns the moves of [`rebalance`] together with their effect on the balance.
 ///
-/// `None` when the fault domains are fewer than the copies.
+/// Returns `None` if there are fewer fault domains than `copies`.
 pub fn plan(groups: &[Copies], copies: usize, candidates: &[Candidate]) -> Option<Plan> {
     let before = loads(groups);
     let quotas = quota::quotas(groups.len() as u32, copies, candidates, &before)?;
@@ -41,7 +41,7 @@ pub fn plan(groups: &[Copies], copies: usize, candidates: &[Candidate]) -> Optio
     })
 }
 
-/// How many copies each device holds.
+/// Returns the number of replicas on each device.
 fn loads(groups: &[Copies]) -> BTreeMap<DeviceId, u32> {
     let mut loads = BTreeMap::new();
     for device in groups.iter().flatten() {
@@ -50,11 +50,11 @@ fn loads(groups: &[Copies]) -> BTreeMap<DeviceId, u32> {
     loads
 }
 
-/// The largest distance of a device from its share, in thousandths of the share.
+/// Returns the largest deviation of a device from its quota, in thousandths of the quota.
 fn imbalance(loads: &BTreeMap<DeviceId, u32>, quotas: &BTreeMap<DeviceId, u32>) -> u32 {
     let off = |(device, quota): (&DeviceId, &u32)| {
         let distance = u64::from(count(loads, *device).abs_diff(*quota));
-        // A share of nothing, held in full, is off by as much as it holds.
+        // Divide by 1 if the quota is 0.
         u32::try_from(distance * 1_000 / u64::from((*quota).max(1))).unwrap_or(u32::MAX)
     };
     quotas.iter().map(off).max().unwrap_or(0)
@@ -86,7 +86,7 @@ mod tests {
         let even = plan(&groups, 2, &devices(&[1; 4])).expect("enough devices");
         assert_eq!((even.moves.len(), even.least, even.imbalance_before, even.imbalance_after), (0, 0, 0, 0));
 
-        // 128 copies on five devices: the fifth is to have 25 or 26.
+        // With 128 replicas on five devices, the fifth should get 25 or 26.
         let grown = plan(&groups, 2, &devices(&[1; 5])).expect("enough devices");
         assert!(grown.moves.iter().all(|step| step.to == DeviceId(5)), "{grown:?}");
         assert_eq!((grown.moves.len() as u32, grown.imbalance_before, grown.imbalance_after), (grown.least, 1_000, 0));

@@ -1,8 +1,7 @@
-//! How many copies each device should hold: in proportion to its capacity, as far as fault domains allow.
+//! Quotas: how many replicas each device should hold, in proportion to its capacity as far as fault domains allow.
 //!
-//! A fault domain holds at most one copy of a group (I5), so a domain with more than its share of all capacity fills up
-//! at one copy per group, and the rest is shared by the others: water-filling. Integers only: every member computes the
-//! same.
+//! A fault domain holds at most one replica of a PG (I5). So an oversized domain saturates at one replica per PG, and
+//! the other domains share the rest (water-filling). Only integers are used, so every member computes the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +9,10 @@ use pflex_proto::ids::DeviceId;
 
 use super::{Candidate, FaultDomain};
 
-/// Copies per device, their sum being `groups * copies`; each within one of its ideal share. Where rounding leaves a
-/// choice, devices keep what they hold `now`, so that nothing moves for a fraction of a copy.
+/// Returns each device's quota. The quotas sum to `groups * copies`, and each is within one of its ideal value.
+/// Rounding favours the current counts in `now`, so that nothing moves for a fraction of a replica.
 ///
-/// `None` when the fault domains are fewer than the copies.
+/// Returns `None` if there are fewer fault domains than `copies`.
 pub(super) fn quotas(
     groups: u32,
     copies: usize,
@@ -22,7 +21,7 @@ pub(super) fn quotas(
 ) -> Option<BTreeMap<DeviceId, u32>> {
     let full = full_domains(copies, candidates)?;
     let mut quotas = BTreeMap::new();
-    // A full domain has one copy of each group, shared by its own devices.
+    // A saturated domain has one replica of each PG, divided among its devices.
     for domain in &full {
         let inside: Vec<Candidate> = candidates.iter().copied().filter(|c| c.domain == *domain).collect();
         apportion(groups, &inside, now, groups, &mut quotas);
@@ -33,7 +32,8 @@ pub(super) fn quotas(
     Some(quotas)
 }
 
-/// The domains whose share would be over one copy per group: found by taking the largest away until none is.
+/// Returns the saturated domains, whose share would reach one replica per PG. Removes the largest domain until the rest
+/// fit.
 fn full_domains(copies: usize, candidates: &[Candidate]) -> Option<BTreeSet<FaultDomain>> {
     let mut weights: BTreeMap<FaultDomain, u128> = BTreeMap::new();
     for candidate in candidates {
@@ -58,8 +58,8 @@ fn full_domains(copies: usize, candidates: &[Candidate]) -> Option<BTreeSet<Faul
     Some(full)
 }
 
-/// Shares `amount` among the candidates by capacity: each gets its share rounded down, and the units that are left go
-/// first to devices that hold them already, then to the largest remainders. No domain gets more than `per_domain`.
+/// Divides `amount` among the candidates by capacity. Each gets its share rounded down; leftover replicas go first to
+/// devices that already hold more than that, then by largest remainder. No domain gets more than `per_domain`.
 fn apportion(
     amount: u32,
     candidates: &[Candidate],
@@ -73,7 +73,7 @@ fn apportion(
     }
     let mut left = amount;
     let mut of_domain: BTreeMap<FaultDomain, u32> = BTreeMap::new();
-    // Keeps it already, remainder, device: who is first in line for a unit that is left.
+    // The queue for leftover replicas: (already holds more, remainder, device).
     let mut line = Vec::with_capacity(candidates.len());
     for candidate in candidates {
         let product = u128::from(amount) * u128::from(candidate.capacity.get());
@@ -84,7 +84,7 @@ fn apportion(
         let held = now.get(&candidate.device).copied().unwrap_or(0);
         line.push((held > whole, remainder, candidate));
     }
-    // Without a remainder the share is whole: one more would be over by a full copy.
+    // Devices without a remainder come last, because one more would put them a full replica over their share.
     line.sort_by(|a, b| (b.1 > 0, b.0, b.1).cmp(&(a.1 > 0, a.0, a.1)).then_with(|| a.2.device.cmp(&b.2.device)));
     while left > 0 {
         let before = left;

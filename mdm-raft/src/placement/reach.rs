@@ -1,7 +1,7 @@
-//! Leads that leave devices which clients do not reach. Pure.
+//! Moves primary roles off devices that clients cannot reach. Pure.
 //!
-//! The copy of a group that the fewest clients miss leads it. A lead moves only where fewer miss it, so the sum of what is
-//! missed falls with each move: two clients of which each reaches another copy leave it where it is, and nothing swings.
+//! A PG's primary should be the replica that is unreachable for the fewest clients. A role moves only if that number
+//! strictly decreases, so the process converges: two clients that each reach a different replica cause no flapping.
 
 use std::collections::BTreeMap;
 
@@ -9,22 +9,23 @@ use pflex_proto::ids::DeviceId;
 
 use super::Copies;
 
-/// So many times its share of the leads a device takes for clients that reach no other: all clients pay for what it does more.
+/// A device takes at most this multiple of its share of primary roles, because its extra load slows all clients.
 const MOST_SHARES: usize = 2;
 
-/// How many clients do not reach a device.
+/// How many clients cannot reach a device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Miss {
-    /// At present: their IO waits.
+    /// Clients that cannot reach the device at present; their IO is stalled.
     pub now: usize,
-    /// Not long ago: nothing waits, and nothing returns there yet.
+    /// Clients that recently could not reach the device. No IO is stalled, but primary roles do not return to it yet.
     pub lately: usize,
 }
 
-/// By device; what is not in it is reached by all.
+/// Unreachability by device. All clients reach a device that has no entry.
 pub type Missed = BTreeMap<DeviceId, Miss>;
 
-/// The leads to move, about `most` at a time: the first of each group has it now, the others may take it.
+/// Plans about `most` primary changes, as (PG index, new primary). Each PG lists its current primary first, then the
+/// replicas eligible to take over.
 pub fn leads_in_reach(groups: &[Copies], missed: &Missed, most: usize) -> Vec<(usize, DeviceId)> {
     let missing = |device: &DeviceId| missed.get(device).copied().unwrap_or_default();
     let mut led: BTreeMap<DeviceId, usize> = BTreeMap::new();
@@ -70,7 +71,7 @@ mod tests {
         of.iter().map(|(device, clients)| (DeviceId(*device), Miss { now: *clients, lately: 0 })).collect()
     }
 
-    /// Moves until nothing is left to do; fails if that never comes.
+    /// Applies moves until none is left and returns their number. Panics if that does not converge.
     fn settled(groups: &mut [Copies], missed: &Missed) -> usize {
         for round in 0..=groups.len() * 3 {
             let moves = leads_in_reach(groups, missed, 1);
@@ -85,7 +86,7 @@ mod tests {
         panic!("it never ends")
     }
 
-    /// Three devices, each pair of which has as many groups.
+    /// Three devices; each pair shares two PGs.
     const PAIRS: &[&[u32]] = &[&[1, 2], &[2, 1], &[2, 3], &[3, 2], &[3, 1], &[1, 3]];
 
     #[test]
@@ -94,7 +95,7 @@ mod tests {
         assert_eq!(leads_in_reach(&groups, &missed(&[]), 9), []);
         assert_eq!(leads_in_reach(&groups, &missed(&[(2, 1)]), 9), [(1, DeviceId(1)), (2, DeviceId(3))]);
         assert_eq!(leads_in_reach(&groups, &missed(&[(2, 1)]), 1).len(), 1, "a few at a time");
-        // It reaches device 1 alone: what has no copy there stays where it is.
+        // The client reaches only device 1. PGs without a replica there keep their primary.
         settled(&mut groups, &missed(&[(2, 1), (3, 1)]));
         let leading: Vec<_> = groups.iter().map(|group| group[0].get()).collect();
         assert_eq!(leading, [1, 1, 2, 3, 1, 1]);
@@ -116,7 +117,7 @@ mod tests {
 
     #[test]
     fn nobody_leads_more_than_twice_its_share_for_a_client_that_reaches_little() {
-        // Four devices with three copies of each of twelve groups: each leads three, and has nine copies.
+        // Twelve PGs with three replicas on four devices: each device has nine replicas and three primary roles.
         let mut groups: Vec<Copies> =
             (0..12_u32).map(|n| (0..3).map(|copy| DeviceId((n + copy) % 4 + 1)).collect()).collect();
         settled(&mut groups, &missed(&[(2, 1), (3, 1), (4, 1)]));

@@ -1,7 +1,7 @@
-//! Which copies to move so that each device holds its share again: after a device came, grew, leaves or was lost.
+//! Plans the replica moves that restore every device's quota after devices were added, resized, drained or lost.
 //!
-//! The least that has to move is what is above the quotas. Each step takes one copy off a device that has too many,
-//! straight to one that has too few, or, where fault domains forbid that, along the shortest chain of moves.
+//! At least the replicas above the quotas must move. Each step moves one replica from a device over its quota directly
+//! to one under its quota or, where fault domains forbid that, along the shortest chain of moves.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,20 +9,20 @@ use pflex_proto::ids::DeviceId;
 
 use super::{Candidate, Copies, FaultDomain, count, pair, quota};
 
-/// One copy of a group goes from one device to another.
+/// The move of one PG's replica from one device to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Move {
-    /// Which group, by position.
+    /// The PG's index in the input list.
     pub group: usize,
-    /// Loses it.
+    /// The source device.
     pub from: DeviceId,
-    /// Gets it.
+    /// The target device.
     pub to: DeviceId,
 }
 
-/// The moves that bring `groups` to the quotas of `candidates`; devices that are no candidates give up everything.
+/// Returns the moves that bring `groups` to the quotas of `candidates`. Devices that are not candidates are emptied.
 ///
-/// `None` when the fault domains are fewer than the copies. The same input gives the same moves.
+/// Returns `None` if there are fewer fault domains than `copies`. Deterministic.
 pub fn rebalance(groups: &[Copies], copies: usize, candidates: &[Candidate]) -> Option<Vec<Move>> {
     let mut now = BTreeMap::new();
     for device in groups.iter().flatten() {
@@ -46,9 +46,9 @@ struct Table<'a> {
     domains: BTreeMap<DeviceId, FaultDomain>,
     quotas: BTreeMap<DeviceId, u32>,
     load: BTreeMap<DeviceId, u32>,
-    /// Positions of the groups with a copy on each device.
+    /// Indexes of the PGs with a replica on each device.
     held: BTreeMap<DeviceId, BTreeSet<usize>>,
-    /// How many groups two devices share: a rebuild reads from many peers when no pair shares many.
+    /// How many PGs two devices share. Keeping this low lets a rebuild read from many peers.
     together: BTreeMap<(DeviceId, DeviceId), u32>,
 }
 
@@ -87,7 +87,7 @@ impl<'a> Table<'a> {
         count(&self.quotas, device)
     }
 
-    /// How many copies too many.
+    /// Returns how many replicas the device has above its quota.
     fn over(&self, device: DeviceId) -> u32 {
         self.load(device).saturating_sub(self.quota(device))
     }
@@ -102,7 +102,7 @@ impl<'a> Table<'a> {
         over.filter(|(over, _)| *over > 0).max_by(|a, b| a.0.cmp(&b.0).then_with(|| b.1.cmp(&a.1))).map(|(_, d)| d)
     }
 
-    /// Whether a copy of the group may go from one device to another (I5).
+    /// Whether the PG's replica may move from `from` to `to` without sharing a fault domain with another (I5).
     fn may_move(&self, group: usize, from: DeviceId, to: DeviceId) -> bool {
         let Some(domain) = self.domains.get(&to) else { return false };
         let copies = &self.groups[group];
@@ -110,7 +110,7 @@ impl<'a> Table<'a> {
             && copies.iter().filter(|device| **device != from).all(|device| self.domains.get(device) != Some(domain))
     }
 
-    /// Two copies in one fault domain, because servers were put into a fault set later: one of them goes first.
+    /// Separates replicas of a PG that share a fault domain, which happens when servers are put into a fault set later.
     fn settle_domains(&mut self) {
         for at in 0..self.groups.len() {
             let mut seen = BTreeSet::new();
@@ -133,7 +133,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Takes one copy off a device; `false` when no chain of moves allows it.
+    /// Moves one replica off a device. Returns `false` if no chain of moves allows that.
     fn relieve(&mut self, from: DeviceId) -> bool {
         let Some(path) = self.straight(from).map(|step| vec![step]).or_else(|| self.chain(from)) else { return false };
         for step in path {
@@ -142,8 +142,8 @@ impl<'a> Table<'a> {
         true
     }
 
-    /// A move to a device that has too few. Groups with the fewest places to go to come first, or they would end in
-    /// chains; then those that part devices which share much, so that no pair shares many groups; then backups.
+    /// Returns the best direct move to a device under its quota. Prefers PGs with the fewest possible targets, which
+    /// would otherwise need chains; then targets that share few PGs with the other replicas; then moving a secondary.
     fn straight(&self, from: DeviceId) -> Option<Move> {
         let targets: Vec<DeviceId> = self.quotas.keys().copied().filter(|device| self.under(*device)).collect();
         let moves = self.held.get(&from)?.iter().flat_map(|group| {
@@ -159,7 +159,8 @@ impl<'a> Table<'a> {
         best.map(|(_, step)| step)
     }
 
-    /// The shortest chain: each device in it hands one copy to the next, the last has too few.
+    /// Returns the shortest chain in which each device passes one replica to the next, ending at a device under its
+    /// quota.
     fn chain(&self, from: DeviceId) -> Option<Vec<Move>> {
         let mut came: BTreeMap<DeviceId, Move> = BTreeMap::new();
         let mut queue = VecDeque::from([from]);
@@ -182,7 +183,8 @@ impl<'a> Table<'a> {
         None
     }
 
-    /// The chain that ends at `to`, unless two of its moves meet in one group: each was allowed alone only.
+    /// Returns the chain that ends at `to`, or `None` if it moves the same PG twice: each move was only validated on
+    /// its own.
     fn path(&self, came: &BTreeMap<DeviceId, Move>, from: DeviceId, to: DeviceId) -> Option<Vec<Move>> {
         let mut path = Vec::new();
         let mut at = to;
@@ -210,7 +212,7 @@ impl<'a> Table<'a> {
         self.held.entry(to).or_default().insert(group);
     }
 
-    /// What differs in the end; a copy that went along a chain twice moves once.
+    /// Returns the net moves, so that a replica which was reassigned several times moves only once.
     fn moves(&self) -> Vec<Move> {
         let mut moves = Vec::new();
         for (group, (before, after)) in self.before.iter().zip(&self.groups).enumerate() {

@@ -1,8 +1,8 @@
-//! New places for copies that lost theirs, and for nothing else: copies on living devices stay where they are.
+//! Chooses new target devices for lost replicas. Replicas on live devices never move.
 //!
-//! The quotas say how much each device should hold. Each copy goes to an allowed device below its quota, one that shares
-//! few groups with the copies that are left, so that many fill many; where all allowed ones are full, a copy that was
-//! just given a place makes room by going elsewhere, and only if none can, a device gets more than its share.
+//! Each lost replica goes to an allowed device below its quota, preferring one that shares few PGs with the surviving
+//! replicas, so that the rebuild is many-to-many. If all allowed devices are at their quota, a replica assigned earlier
+//! in the same plan is redirected to free a place. Only if that fails does a device exceed its quota.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,20 +10,21 @@ use pflex_proto::ids::{DeviceId, PoolId};
 
 use super::{Candidate, Copies, FaultDomain, Move, quota, spread};
 
-/// Searches in vain for somebody to make room, until it is taken for granted that nobody can: each looks at all copies.
+/// Failed `make_room` searches after which no more are tried, because each scans all assigned replicas.
 const VAIN_SEARCHES: u32 = 32;
 
-/// A place that is to be given up.
+/// A lost replica that needs a new device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Orphan {
-    /// Which group, by position.
+    /// The PG's index in the input list.
     pub group: usize,
-    /// Whose copy there is lost.
+    /// The device whose replica is lost.
     pub from: DeviceId,
 }
 
-/// A move for each orphan that can have one, at most one of a group: the next look sees to the others. `domains` are those
-/// of all devices in `groups`, whether they are candidates or not: a lost copy keeps its place, and its fault domain.
+/// Returns a move for each lost replica that has an allowed target, at most one per PG; later calls handle the others.
+/// `domains` must cover all devices in `groups`, including non-candidates, because a lost replica occupies its fault
+/// domain until it is moved.
 pub fn rehome(
     pool: PoolId,
     groups: &[Copies],
@@ -41,7 +42,7 @@ pub fn rehome(
             needs.push(need);
         }
     }
-    // Those with the fewest places to go to first, or they would find them taken.
+    // Assign the replicas with the fewest possible targets first, before those targets fill up.
     needs.sort_by_key(|need| (need.choices, need.orphan));
     let mut vain = 0;
     for at in 0..needs.len() {
@@ -62,29 +63,29 @@ pub fn rehome(
     moves
 }
 
-/// An orphan and what decides where it may go.
+/// A lost replica and the constraints on its target.
 struct Need {
     orphan: Orphan,
-    /// Where the other copies of its group are.
+    /// The fault domains of the PG's other replicas.
     taken: Vec<FaultDomain>,
-    /// Those on candidates, by position.
+    /// The candidates, by index, that hold the PG's other replicas.
     peers: Vec<usize>,
-    /// How many candidates may have it.
+    /// Number of allowed targets.
     choices: usize,
 }
 
-/// Candidates by position: the loops run orphans x candidates times.
+/// Planning state. Candidates are addressed by index for speed: the loops run lost replicas x candidates times.
 struct Table {
     pool: PoolId,
     devices: Vec<Candidate>,
     at: BTreeMap<DeviceId, usize>,
     quotas: Vec<u32>,
     load: Vec<u32>,
-    /// How many groups two devices share.
+    /// How many PGs two devices share, as an n x n matrix.
     together: Vec<u32>,
-    /// What each device was given, by position in the needs.
+    /// For each device, the indexes of the needs assigned to it.
     given: Vec<BTreeSet<usize>>,
-    /// Where each need went.
+    /// For each need, the index of its target device.
     homes: Vec<Option<usize>>,
 }
 
@@ -107,7 +108,7 @@ impl Table {
             }
         }
         let now = devices.iter().zip(&load).map(|(candidate, load)| (candidate.device, *load)).collect();
-        // With fewer fault domains than copies some groups can still be helped; no domain holds two copies of one.
+        // With fewer fault domains than replicas some PGs can still be repaired, so cap the count for the quotas.
         let copies = copies.min(super::fault_domains(&devices));
         let quotas = quota::quotas(groups.len() as u32, copies, &devices, &now).unwrap_or_default();
         let quotas = devices.iter().map(|candidate| super::count(&quotas, candidate.device)).collect();
@@ -127,7 +128,7 @@ impl Table {
         need
     }
 
-    /// Where it may go (I5).
+    /// Iterates over the devices that may take the replica (I5).
     fn allowed<'a>(&'a self, need: &'a Need) -> impl Iterator<Item = usize> + 'a {
         let free = |at: &usize| {
             let candidate = &self.devices[*at];
@@ -140,12 +141,12 @@ impl Table {
         self.quotas[at].saturating_sub(self.load[at])
     }
 
-    /// Below its quota; then the one that shares the least with the other copies, then the one owed the most, each as
-    /// a part of its share. Of those that are full, the one that is the least over.
+    /// Returns the best target. Among devices below their quota: the fewest PGs shared with the other replicas, then
+    /// the largest deficit, both relative to the quota. If all are full: the one that would exceed its quota the least.
     fn best(&self, need: &Need) -> usize {
         let n = self.devices.len();
         let key = |at: usize| {
-            // Parts in 1/2^20, in integers.
+            // Fractions of the quota in units of 1/2^20, to stay in integers.
             let part = |count: u32| (u64::from(count) << 20) / u64::from(self.quotas[at].max(1));
             let shared = part(need.peers.iter().map(|peer| self.together[at * n + peer]).sum());
             let hash = spread(self.pool, need.orphan.group as u32, self.devices[at].device);
@@ -157,7 +158,7 @@ impl Table {
         self.allowed(need).min_by_key(|at| key(*at)).expect("only orphans with a choice are looked at")
     }
 
-    /// Gives the need its home; it may have had another before.
+    /// Assigns a need to device `to`, undoing its previous assignment if it has one.
     fn give(&mut self, needs: &[Need], need: usize, to: usize) {
         let n = self.devices.len();
         self.homes.resize(self.homes.len().max(need + 1), None);
@@ -177,10 +178,10 @@ impl Table {
         }
     }
 
-    /// Finds a home for a need by the shortest chain in which each device passes on one copy that it was given, up to one
-    /// that is owed more; `false` when there is none.
+    /// Assigns a need by the shortest chain in which each device passes on one newly assigned replica, ending at a
+    /// device below its quota. Returns `false` if there is no such chain.
     fn make_room(&mut self, needs: &[Need], need: usize) -> bool {
-        // How each device is reached: which need would go there.
+        // Breadth-first search. For each device reached: the need that would move to it.
         let mut reached: BTreeMap<usize, usize> = self.allowed(&needs[need]).map(|to| (to, need)).collect();
         let mut queue: VecDeque<usize> = reached.keys().copied().collect();
         let mut end = None;
@@ -204,7 +205,7 @@ impl Table {
         end.is_some()
     }
 
-    /// From the end of a chain to its beginning: who goes there, and then to the place that it leaves.
+    /// Applies a chain backwards from `end`: each need moves to the device that the need handled before it has vacated.
     fn pass_on(&mut self, needs: &[Need], reached: &BTreeMap<usize, usize>, first: usize, end: usize) {
         let mut to = end;
         while let Some(passed) = reached.get(&to).copied() {

@@ -1,4 +1,4 @@
-//! Properties of new homes over random clusters and losses; a failure prints the seed.
+//! Property tests of `rehome` over random clusters and device losses; a failure prints the seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,7 @@ impl Hurt {
         self.alive.iter().any(|candidate| candidate.device == device)
     }
 
-    /// Lost copies of groups that have another one to be filled from.
+    /// Returns the lost replicas of PGs that still have a live replica to resync from.
     fn orphans(&self) -> Vec<Orphan> {
         let mut orphans = Vec::new();
         for (group, copies) in self.groups.iter().enumerate() {
@@ -58,7 +58,7 @@ impl Hurt {
         rehome(POOL, &self.groups, self.copies, &self.alive, domains, &self.orphans())
     }
 
-    /// What is wrong with a plan, by rules of its own.
+    /// Checks a plan independently of the planner and returns its first violation.
     fn fault(&self, plan: &[Move]) -> Option<String> {
         let orphans: BTreeSet<Orphan> = self.orphans().into_iter().collect();
         let mut seen = BTreeSet::new();
@@ -109,7 +109,8 @@ fn every_lost_copy_that_can_has_a_new_home_apart_from_the_others_and_only_those_
     assert!(healed > 0 || std::env::var("PFLEX_TEST_SEED").is_ok(), "no cluster was ever whole again");
 }
 
-/// Nobody gets more than its share by capacity where two fault domains more than copies are left: then there is a choice.
+/// No device gets much more than its quota if the remaining fault domains exceed the replica count by two or more,
+/// which leaves a choice.
 #[test]
 fn who_takes_in_copies_has_its_share_of_all_and_little_more() {
     for seed in Seeds::new(120) {
@@ -122,8 +123,8 @@ fn who_takes_in_copies_has_its_share_of_all_and_little_more() {
         hurt.heal(seed);
         let after = share(&hurt.groups, Clone::clone);
         let quotas = quota::quotas(GROUPS, hurt.copies, &hurt.alive, &before).expect("enough domains");
-        // Two devices so large that each should be in every group cannot both come to one with two living copies elsewhere:
-        // those stay where they are, and the others take more.
+        // Skip pools with a device so large that it belongs in every PG. Live replicas do not move to make way for it,
+        // so other devices have to take more.
         if quotas.values().any(|quota| *quota == GROUPS) {
             continue;
         }
@@ -148,7 +149,7 @@ fn every_other_server_takes_its_part_of_a_lost_one() {
     assert!(hurt.orphans().is_empty());
 }
 
-/// A planner that does not know what fails together is found out.
+/// The checker catches a planner that ignores fault domains.
 #[test]
 fn a_planner_without_fault_domains_is_found_out() {
     let plans = Seeds::half_fixed(40).filter_map(|seed| {

@@ -114,7 +114,7 @@ fn random_clusters_keep_copies_apart_and_shares_fair() {
             let domains: BTreeSet<_> = group.iter().map(|d| by_id[d].domain).collect();
             assert_eq!(domains.len(), copies, "seed {seed}: two copies in one fault domain: {group:?}");
         }
-        // One copy: nothing keeps shares from following capacity, but for rounding.
+        // With one replica, fault domains impose no limit, so shares follow capacity up to rounding.
         if copies == 1 {
             let total: u64 = devices.iter().map(|c| c.capacity.get()).sum();
             for (device, n) in share(&groups, Clone::clone) {
@@ -137,7 +137,7 @@ pub(super) fn servers(rng: &mut rand_chacha::ChaCha8Rng, count: u32) -> Vec<Cand
         .collect()
 }
 
-/// The ideal share of each device: its part of all capacity, a domain never above one copy per group.
+/// Returns each device's ideal replica count: proportional to capacity, with a domain capped at one replica per PG.
 fn ideal(groups: usize, copies: usize, devices: &[Candidate]) -> BTreeMap<DeviceId, f64> {
     let mut full: BTreeSet<FaultDomain> = BTreeSet::new();
     loop {
@@ -182,7 +182,7 @@ fn assert_good(groups: &[Copies], copies: usize, devices: &[Candidate], why: &st
     let shares = share(groups, Clone::clone);
     for (device, fair) in ideal(groups.len(), copies, devices) {
         let n = f64::from(shares.get(&device).copied().unwrap_or(0));
-        // Five per cent, or the rounding to whole copies.
+        // Allow five per cent, or one replica for rounding.
         assert!((n - fair).abs() <= (fair * 0.05).max(1.0 + 1e-6), "{why}: device {device} has {n}, ideal {fair:.2}");
     }
 }
@@ -194,7 +194,7 @@ fn shares_follow_capacity_from_3_to_512_servers() {
         for count in [3, 4, 7, 16, 60, 200, 512] {
             let devices = servers(&mut rng, count);
             let copies = rng.random_range(1..=3_usize).min(count as usize - 1);
-            // As many groups as give each device some tens of copies.
+            // Use enough PGs to give each device a few dozen replicas.
             let groups = (count * 16).next_power_of_two().clamp(64, 4_096);
             let placed = place(PoolId(1), groups, copies, &devices).expect("enough domains");
             assert_good(&placed, copies, &devices, &format!("seed {seed}, {count} servers, {copies} copies"));
@@ -230,14 +230,14 @@ fn little_more_moves_than_has_to_when_servers_come_and_go() {
         let why = format!("seed {seed}, {count} servers, {copies} copies, one {what}");
         let after = moved(&groups, &moves);
         assert_good(&after, copies, &devices, &why);
-        // What must leave a device: all above its ideal share, rounded in the mover's favour.
+        // Lower bound on the moves: the replicas above each device's ideal share, rounded up.
         let fair = ideal(groups.len(), copies, &devices);
         let least: f64 = before
             .iter()
             .map(|(device, n)| (f64::from(*n) - fair.get(device).copied().unwrap_or(0.0).ceil()).max(0.0))
             .sum();
-        // Where a fault domain has a copy of most groups, the copies of others must make room for it: what the shares say
-        // is then less than what has to move, and twice that is the most.
+        // If one fault domain has a replica of most PGs, other replicas must move to make way for it. The lower bound
+        // is then too low, so allow twice as many moves.
         let crowded = devices.iter().any(|c| {
             let domain = devices.iter().filter(|other| other.domain == c.domain).map(|other| fair[&other.device]);
             domain.sum::<f64>() > 0.5 * groups.len() as f64
