@@ -1,12 +1,13 @@
-//! How far a database was synced: tells a torn tail, which was never acknowledged, from acknowledged writes that are gone.
+//! The sync mark: records how far a database was synced, to tell a torn, unacknowledged tail from lost acknowledged
+//! writes.
 //!
-//! RocksDB takes a record whose length points past the end of the write-ahead log for the tail of a crash, and opens
-//! with what stands before it. One flipped bit in a length would so lose what was acknowledged in silence. Every write
-//! raises the database's sequence number, so after each sync the number that it covers is written here, and a database
-//! that opens with a lower one has lost something that was durable.
+//! RocksDB treats a record whose length points past the end of the write-ahead log as a torn tail, and opens with the
+//! records before it. So one flipped bit in a length could silently lose acknowledged writes. Every write raises the
+//! database's sequence number, and after each sync the number that it covers is written here. A database that opens
+//! with a lower number has lost durable data.
 //!
-//! The mark is not synced itself: it is written after the sync that it tells of, so whatever of it reaches the disk is
-//! true. A stale one only notices less.
+//! The mark itself is not synced. It is written after the sync that it describes, so any version that reaches the disk
+//! is true; a stale one just detects less.
 //!
 //! File `synced-up-to`, 16 bytes, within one sector: magic `PFSY`, sequence number (u64), CRC32C of both; little-endian.
 
@@ -26,11 +27,11 @@ pub(super) const NAME: &str = "synced-up-to";
 const MAGIC: [u8; 4] = *b"PFSY";
 const LENGTH: usize = 16;
 
-/// The open file, locked for as long as the database is open.
+/// The open mark file, locked for as long as the database is open.
 pub struct Mark(File);
 
 impl Mark {
-    /// A mark for a new database.
+    /// Creates the mark of a new database.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -39,34 +40,34 @@ impl Mark {
         Ok(durable::replace(&path, &encode(0))?)
     }
 
-    /// Opens the mark of a database that has just been opened with this sequence number.
+    /// Opens and checks the mark of a database that has just been opened at `sequence`.
     ///
     /// # Errors
-    /// When the database has less than was synced, or the mark is damaged.
+    /// When `sequence` is below the synced sequence number, or the mark is damaged.
     pub fn open(database: &Path, sequence: u64) -> Result<Self, WalError> {
         match read(database)? {
             Some(synced) if sequence < synced => return Err(WalError::damaged(database, missing(sequence, synced))),
             Some(_) => {}
-            // A database of before marks were kept.
+            // The database predates sync marks.
             None => Self::create(database)?,
         }
         let path = path_in(database);
         let file = OpenOptions::new().write(true).open(&path).map_err(WalError::io("open", &path))?;
-        // Waits at most for somebody who has just closed the database, or finds that it is in use.
+        // Blocks only briefly: the holder has just closed the database, or is a `claim` that will find it in use.
         flock(&file, FlockOperation::LockExclusive).map_err(|error| WalError::io("lock", &path)(error.into()))?;
         Ok(Self(file))
     }
 
-    /// To be called after a sync that covers everything up to `sequence`.
+    /// Records that everything up to `sequence` is synced. Call it only after that sync.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the write fails.
     pub fn advance(&self, sequence: u64) -> io::Result<()> {
         self.0.write_all_at(&encode(sequence), 0)
     }
 }
 
-/// How far a database was synced; none if it has no mark.
+/// Returns the synced sequence number, or `None` if the database has no mark.
 pub(super) fn read(database: &Path) -> Result<Option<u64>, WalError> {
     let path = path_in(database);
     let unknown = || WalError::damaged(database, format!("{NAME} does not tell how far it was synced"));
@@ -77,7 +78,7 @@ pub(super) fn read(database: &Path) -> Result<Option<u64>, WalError> {
     }
 }
 
-/// What is wrong with a database that ends before what was synced.
+/// Returns the error text for a database that ends at `sequence` although `synced` was synced.
 pub(super) fn missing(sequence: u64, synced: u64) -> String {
     format!("it ends at write {sequence} and {synced} were synced: acknowledged ones are missing at its end")
 }

@@ -1,13 +1,13 @@
-//! What a RocksDB of ours needs besides RocksDB: to open whole after a power cut, and to notice that something is gone
-//! which was synced. Knows the database's files, not the library.
+//! Checks that run before a RocksDB is opened, so that it recovers cleanly after a power loss and the loss of synced
+//! data is detected. They work on the database's files and do not use the library.
 //!
-//! A file system may have journaled the new size of a write-ahead log before its data. What was not synced is then not
-//! short but zeros, garbage or what stood there before, and RocksDB refuses it, or skips it and takes what stands behind,
-//! or reads it for ever. So each log is cut where it stops being one (`scan`) before RocksDB reads it, and its
-//! point-in-time recovery goes on from there.
+//! A file system may journal the new size of a write-ahead log before its data. The unsynced tail is then zeros,
+//! garbage or stale content instead of missing. RocksDB may refuse such a log, skip the damage and apply later records,
+//! or loop forever. So each log is truncated at its first invalid write (`scan`) before RocksDB reads it, and
+//! point-in-time recovery continues from there.
 //!
-//! Whether something behind the cut was synced, and must not be missing, the [`Mark`] tells. That is tried on a copy: a
-//! database that is refused stays as it was.
+//! The sync mark ([`Mark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a refused
+//! database is left unchanged.
 
 pub mod damage;
 mod mark;
@@ -30,23 +30,23 @@ use trial::Trial;
 
 use crate::durable::DurableError;
 
-/// Why a database is not opened.
+/// Why a database cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// The system refused.
+    /// A file operation failed.
     #[error("cannot {doing} {}", path.display())]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// To what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The mark of a new database.
+    /// Creating the sync mark failed.
     #[error(transparent)]
     Mark(#[from] DurableError),
-    /// Something is missing or unreadable that a power cut cannot have taken.
+    /// Data is missing or unreadable in a way that a power loss cannot explain.
     #[error("{} is damaged: {what}", path.display())]
     Damaged {
         /// The database.
@@ -67,10 +67,10 @@ impl WalError {
     }
 }
 
-/// Refuses a database that RocksDB would read for ever, and changes nothing.
+/// Checks, without changing anything, that RocksDB would not loop forever on the database's logs or manifest.
 ///
 /// # Errors
-/// When it is one, or cannot be read.
+/// When it would, or when the files cannot be read.
 pub fn check(database: &Path) -> Result<(), WalError> {
     scan::check_manifest(database)?;
     match scan::torn(database)?.iter().find(|torn| torn.why == Break::Endless) {
@@ -79,22 +79,21 @@ pub fn check(database: &Path) -> Result<(), WalError> {
     }
 }
 
-/// Cuts what cannot be read off the write-ahead logs of a database of which any prefix will do.
+/// Truncates each write-ahead log at its first invalid write, for a database that tolerates losing any suffix of its
+/// writes. The database must not be open, because a log that is being written looks torn.
 ///
 /// # Errors
 /// When its files cannot be read or written, or its manifest is damaged.
-///
-/// Nobody may have it open: a log that is being written to looks torn.
 pub fn cut(database: &Path) -> Result<(), WalError> {
     scan::check_manifest(database)?;
     scan::torn(database)?.iter().try_for_each(cut_off)
 }
 
-/// Cuts what cannot be read off the write-ahead logs of a database with a [`Mark`], if nothing of it was synced.
-/// `last_write` opens a copy read-only and says its newest sequence number.
+/// Truncates the torn write-ahead logs of a database with a [`Mark`], provided that no synced write is lost.
+/// `last_write` must open the given copy read-only and return its latest sequence number.
 ///
 /// # Errors
-/// When something synced is missing; the database is as it was then.
+/// When synced data is missing. The database is then left unchanged.
 pub fn mend<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -> Result<u64, E>) -> Result<(), E> {
     if !database.join("CURRENT").exists() {
         return match mark::read(database)? {
@@ -106,12 +105,12 @@ pub fn mend<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -
     if scan::torn(database)?.is_empty() {
         return Ok(());
     }
-    // In use, a log that is being written to looks torn. RocksDB says so to whoever opens it now.
+    // If the database is in use, its active log only looks torn. Leave it; RocksDB's open reports the held lock.
     let Some(_claim) = claim(database).map_err(WalError::io("lock", database))? else { return Ok(()) };
     let torn = scan::torn(database)?;
     let Some(synced) = mark::read(database)? else {
-        // A database of before marks were kept. A short end is that of a write that was under way; of any other nobody
-        // knows whether it was synced.
+        // The database predates sync marks. A short tail is just an interrupted write, but any other damage may have
+        // hit synced data.
         return match torn.iter().find(|torn| torn.why != Break::Short) {
             Some(torn) => Err(WalError::damaged(database, torn.to_string()).into()),
             None => Ok(()),
@@ -127,8 +126,8 @@ pub fn mend<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -
     Ok(torn.iter().try_for_each(cut_off)?)
 }
 
-/// What whoever has the database open holds: the lock of its mark, which keeps out the same process too, and RocksDB's own,
-/// which every build takes. None: somebody has it open.
+/// Takes both locks that a user of the database holds: the mark's `flock`, which also excludes this process, and
+/// RocksDB's own, which every build takes. Returns `None` if the database is in use.
 fn claim(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
     let mark = File::open(database.join(mark::NAME)).ok();
     let taken = |taken: rustix::io::Result<()>| match taken {
@@ -136,7 +135,8 @@ fn claim(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
         Err(Errno::AGAIN | Errno::ACCESS) => Ok(false),
         Err(error) => Err(io::Error::from(error)),
     };
-    // In this order: to close a file that this process has open elsewhere would end RocksDB's lock of it.
+    // Check the mark first: if this process has the database open, closing `LOCK` here would release RocksDB's POSIX
+    // lock.
     if let Some(mark) = &mark
         && !taken(flock(mark, FlockOperation::NonBlockingLockExclusive))?
     {

@@ -1,12 +1,13 @@
-//! Where a write-ahead log stops being one.
+//! Finds the first invalid write in a RocksDB write-ahead log.
 //!
-//! Format (RocksDB wiki, "Write Ahead Log File Format"): blocks of 32 KiB; in each, records of CRC (4 bytes), length (2,
-//! little-endian), type (1), data; less than 7 bytes at the end of a block are padding. A write is one record or a first, some
-//! middle and a last one; its data begins with its sequence number (8 bytes) and how many numbers it takes (4).
+//! Format (RocksDB wiki, "Write Ahead Log File Format"): blocks of 32 KiB hold records of CRC (4 bytes), length (2,
+//! little-endian), type (1) and data; fewer than 7 bytes at the end of a block are padding. A write is one full record,
+//! or a first, any middle and a last fragment. Its data begins with its sequence number (8 bytes) and operation count
+//! (4).
 //!
-//! RocksDB 11 judges most damage itself. Not these: a record of a type of recycled logs, which ours never are, is read for
-//! ever; a header of zeros has the rest of its block skipped in silence, so that later writes are taken without those in
-//! between; and a page that still has an older log's content may hold sound records with older writes.
+//! RocksDB 11 handles most damage itself, with three exceptions. It loops forever on a record type of recycled logs,
+//! which ours never are. After a header of zeros it silently skips the rest of the block and applies later writes
+//! despite the gap. And a page with an older log's content may hold valid records of older writes.
 
 use std::{
     fmt, fs,
@@ -26,32 +27,32 @@ const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 /// Full, first, middle, last record of a recycled log.
 const RECYCLED: RangeInclusive<u8> = 5..=8;
-/// Other records of such logs: sizes of time stamps, and what the log before was.
+/// The other record types of recycled logs: timestamp sizes, and information on the preceding log.
 const ALSO_RECYCLED: [u8; 2] = [11, 131];
 
-/// Why a log ends where it does.
+/// Why a log's valid part ends early.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Break {
-    /// In the middle of a write.
+    /// The file ends in the middle of a write.
     Short,
-    /// With bytes that are no write.
+    /// The bytes are not a valid write.
     Damaged,
-    /// With a record that RocksDB would read for ever.
+    /// A record has a type on which RocksDB would loop forever.
     Endless,
 }
 
-/// A log that is not one to its end.
+/// A log with an invalid tail.
 #[derive(Debug)]
 pub(super) struct Torn {
     pub(super) path: PathBuf,
-    /// Where the first write that is not whole begins.
+    /// Offset of the first incomplete or invalid write.
     pub(super) at: u64,
     pub(super) why: Break,
 }
 
 impl Torn {
-    /// How much of it RocksDB is to see. One byte too many: so it knows that something is missing, and takes what a later
-    /// log has only if that follows without a gap.
+    /// Returns the length to truncate the log to. One extra byte stays, so that RocksDB sees a torn tail and applies a
+    /// later log only if its sequence numbers follow without a gap.
     pub(super) const fn kept(&self) -> u64 {
         self.at + 1
     }
@@ -69,7 +70,7 @@ impl fmt::Display for Torn {
     }
 }
 
-/// The write-ahead logs of a database that are not whole.
+/// Returns the database's write-ahead logs that have an invalid tail.
 pub(super) fn torn(database: &Path) -> Result<Vec<Torn>, WalError> {
     let mut torn = Vec::new();
     for file in fs::read_dir(database).map_err(WalError::io("list", database))? {
@@ -83,7 +84,8 @@ pub(super) fn torn(database: &Path) -> Result<Vec<Torn>, WalError> {
     Ok(torn)
 }
 
-/// The manifest has the same format. Its damage is RocksDB's to judge, unless it would never end.
+/// Fails if RocksDB would loop forever on the manifest, which has the same record format. Other damage is left to
+/// RocksDB.
 pub(super) fn check_manifest(database: &Path) -> Result<(), WalError> {
     let Ok(current) = fs::read_to_string(database.join("CURRENT")) else { return Ok(()) };
     let path = database.join(current.trim_end());
@@ -94,11 +96,11 @@ pub(super) fn check_manifest(database: &Path) -> Result<(), WalError> {
     }
 }
 
-/// Where the first write begins that is not whole, and why; none: the log is sound to its end.
+/// Returns the offset of the first invalid write and the reason, or `None` if the whole log is valid.
 fn first_break(log: &mut impl Read, has_sequences: bool) -> io::Result<Option<(u64, Break)>> {
     let mut block = Vec::with_capacity(BLOCK);
     let mut block_at = 0;
-    // Where the write begins whose records are being read, and the least number that the next one may have.
+    // The start offset of the fragmented write being read, and the lowest sequence number allowed for the next write.
     let (mut write_at, mut next_sequence) = (None, 0);
     loop {
         block.clear();
@@ -142,12 +144,12 @@ fn first_break(log: &mut impl Read, has_sequences: bool) -> io::Result<Option<(u
     }
 }
 
-/// As RocksDB stores it, so that a log within a log does not look sound.
+/// Masks a CRC as RocksDB does before storing it, which keeps checksums reliable for data that embeds CRCs.
 const fn masked(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// The first number of a write, and how many it takes; none if the record ends before they do.
+/// Returns a write's sequence number and operation count, or `None` if `data` is too short.
 fn numbers(data: &[u8]) -> Option<(u64, u64)> {
     let (sequence, rest) = data.split_first_chunk()?;
     let count = rest.first_chunk()?;
@@ -164,7 +166,7 @@ mod tests {
         [crc.to_le_bytes().as_slice(), &length.to_le_bytes(), &[kind], data].concat()
     }
 
-    /// A write of two numbers.
+    /// Builds a write batch of two operations.
     fn write(sequence: u64, length: usize) -> Vec<u8> {
         let mut data = [sequence.to_le_bytes().as_slice(), &2_u32.to_le_bytes()].concat();
         data.resize(length, 0xaa);

@@ -1,10 +1,11 @@
-//! The files alone, without RocksDB: what is cut, what is refused, and that it is left as it was then.
+//! File-level tests without RocksDB: which logs are truncated, which databases are refused, and that refused ones are
+//! unchanged.
 
 use std::{collections::BTreeMap, fs};
 
 use super::*;
 
-/// A database of one log: a write that was synced, and zeros.
+/// Creates a database whose only log consists of zeros, with a sync mark at `synced` if given.
 fn torn_database(synced: Option<u64>) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("CURRENT"), b"MANIFEST-000005\n").unwrap();

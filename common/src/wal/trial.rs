@@ -1,5 +1,5 @@
-//! A copy of a database as it would be without what cannot be read, to look how much is left. Files are linked, so it costs
-//! one log and no space.
+//! A trial copy of a database with its torn logs truncated, used to find out which writes would survive. Only those
+//! logs are copied; the other files are hard-linked.
 
 use std::{
     fs::{self, File},
@@ -9,11 +9,11 @@ use std::{
 
 use super::{WalError, scan::Torn};
 
-/// Removed when it is dropped.
+/// The directory of a trial copy, which is deleted on drop.
 pub(super) struct Trial(PathBuf);
 
 impl Trial {
-    /// Makes it beside the database.
+    /// Creates the copy next to the database.
     pub(super) fn make(database: &Path, torn: &[Torn]) -> Result<Self, WalError> {
         let mut path = database.as_os_str().to_owned();
         path.push(".trial");
@@ -27,7 +27,7 @@ impl Trial {
     }
 
     fn fill(&self, database: &Path, torn: &[Torn]) -> io::Result<()> {
-        // One that a crash left.
+        // Remove a copy left by a crash.
         if self.0.exists() {
             fs::remove_dir_all(&self.0)?;
         }
@@ -49,13 +49,13 @@ impl Trial {
 impl Drop for Trial {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            // The next one removes it.
+            // The next trial removes it.
             tracing::warn!(path = %self.0.display(), "cannot remove a copy of a database: {error}");
         }
     }
 }
 
-/// RocksDB's own text logs and lock, to which it writes even when it opens read-only.
+/// Whether the file is RocksDB's lock or an info log, which it writes even when it opens read-only.
 fn is_rewritten(name: &str) -> bool {
     name == "LOCK" || name.starts_with("LOG")
 }
