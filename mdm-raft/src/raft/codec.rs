@@ -143,7 +143,7 @@ fn membership_to_pb(membership: &Membership) -> pb::Membership {
 }
 
 fn membership_from_pb(membership: pb::Membership) -> Result<Membership, RecordError> {
-    // An uninitialised store has an empty membership, which `Membership::new` is not asked to validate.
+    // An uninitialised store has an empty membership, so skip validation.
     if membership == pb::Membership::default() {
         return Ok(Membership::default());
     }

@@ -29,8 +29,7 @@ use super::{
 };
 use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
 
-/// Limit on direct writes to the data area in flight. Bounds memory and reserved ring space (up to 1 MiB each until
-/// synced).
+/// Limit on direct writes in flight. Bounds memory and reserved ring space (up to 1 MiB each until synced).
 const MAX_PLACING: usize = 16;
 
 /// The completion of an asynchronous operation. Callbacks only report; the owner's thread makes all decisions.
@@ -308,8 +307,7 @@ impl Store {
     fn keep_bytes(&self, work: &Work) -> u64 {
         let share = self.ring.bytes() / 16;
         match work.lane {
-            // Changes without data (marks, removals, TRIM, table replacements) may use the last share, because they can
-            // free space.
+            // Changes without data (marks, removals, TRIM, table replacements) may use the last share: they free space.
             _ if work.record.data().next().is_none() => 0,
             Lane::Replication => share,
             Lane::Client => 3 * share,
@@ -318,8 +316,7 @@ impl Store {
 
     fn admit(&mut self, lane: Lane) {
         while let Some(work) = self.pipeline.lanes[lane as usize].front() {
-            // A PG-wide change waits until all earlier changes of the PG are durable, so that it keeps its order in the
-            // journal.
+            // A PG-wide change waits until the PG's earlier changes are durable, to keep its order in the journal.
             let must_be_alone = !work.record.kind.is_of_chunk();
             let is_next = || self.pgs.get(&work.record.pg).and_then(|pg| pg.oldest()) == Some(work.ticket);
             if (must_be_alone && !is_next())
@@ -402,8 +399,7 @@ impl Store {
         (!busy).then_some(unit)
     }
 
-    /// Starts a sync of the data area if one is needed and none is in flight. It covers all writes completed before it
-    /// starts.
+    /// Starts a data sync if one is needed and none is in flight. It covers all writes completed before it starts.
     fn sync_data(&mut self) {
         let checkpoint = self.checkpoint.wants_sync();
         if self.pipeline.sync.is_some() || (self.pipeline.placed.is_empty() && !checkpoint) {
