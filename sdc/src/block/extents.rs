@@ -1,26 +1,26 @@
-//! Which parts of a device take space: consecutive extents of one state each.
+//! The allocation map of a device, as a list of data and hole extents.
 
 use pflex_proto::ids::ByteCount;
 
-/// What is stored of an extent.
+/// The allocation state of an extent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExtentState {
-    /// It takes space, or that is not known: always a safe thing to say.
+    /// The extent is allocated, or its state is unknown. Always safe to report.
     Data,
-    /// Nothing is stored, and it reads as zeros.
+    /// The extent is unallocated and reads as zeros.
     Hole,
 }
 
 /// Consecutive bytes in one state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// How many; not zero.
+    /// The length in bytes; never zero.
     pub length: ByteCount,
-    /// Their state.
+    /// Whether the bytes are data or a hole.
     pub state: ExtentState,
 }
 
-/// Extents put together in order: neighbours of one state become one, and no more than a limit are kept.
+/// Builds a bounded list of extents, merging adjacent extents of the same state.
 #[derive(Debug)]
 pub struct Extents {
     list: Vec<Extent>,
@@ -29,12 +29,12 @@ pub struct Extents {
 }
 
 impl Extents {
-    /// None yet, `limit` at most.
+    /// Creates an empty list for at most `limit` extents.
     pub const fn new(limit: usize) -> Self {
         Self { list: Vec::new(), limit, full: false }
     }
 
-    /// Adds what comes next; nothing when the limit is reached, from then on for good.
+    /// Appends an extent. Once an extent has exceeded the limit, it and all later ones are ignored.
     pub fn push(&mut self, state: ExtentState, length: u64) {
         if length == 0 || self.full {
             return;
@@ -47,12 +47,12 @@ impl Extents {
         }
     }
 
-    /// Whether more would not be kept.
+    /// Whether the limit was exceeded, so that further extents are ignored.
     pub const fn is_full(&self) -> bool {
         self.full
     }
 
-    /// What was put together.
+    /// Returns the collected extents.
     pub fn into_list(self) -> Vec<Extent> {
         self.list
     }

@@ -1,4 +1,4 @@
-//! A device in memory: for tests, and to measure what the NBD hop costs by itself.
+//! An in-memory block device, for tests and for measuring the overhead of NBD alone.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use super::{
     IoError, MINIMUM_BLOCK_SIZE, OpenError, Payload, Piece, ZeroOptions,
 };
 
-/// Bytes behind one lock: small enough that requests at different places rarely meet.
+/// Bytes per lock: small enough that requests at different offsets rarely contend.
 const SHARD_SIZE: u64 = 1 << 20;
 const BLOCK: usize = BLOCK_SIZE as usize;
 
@@ -30,12 +30,12 @@ impl Shard {
         Self { data: vec![0; length], written: vec![false; length.div_ceil(BLOCK)] }
     }
 
-    /// The blocks a place touches.
+    /// Returns the indices of the blocks that a byte range touches.
     fn touched(place: &Range<usize>) -> Range<usize> {
         place.start / BLOCK..place.end.div_ceil(BLOCK)
     }
 
-    /// Zeros a place; its whole blocks become holes unless they are to stay provisioned.
+    /// Zeroes a byte range. Its whole blocks become holes unless `keep_provisioned` is set.
     fn zero(&mut self, place: Range<usize>, keep_provisioned: bool) {
         let whole = if place.end == self.data.len() { self.written.len() } else { place.end / BLOCK };
         let whole = place.start.div_ceil(BLOCK)..whole;
@@ -55,7 +55,7 @@ pub struct MemoryBackend {
 }
 
 impl MemoryBackend {
-    /// A device of `size` zeros.
+    /// Creates a zero-filled device of `size` bytes.
     pub fn new(size: ByteCount) -> Self {
         let shards = (0..size.0.div_ceil(SHARD_SIZE))
             .map(|shard| RwLock::new(Shard::new((size.0 - shard * SHARD_SIZE).min(SHARD_SIZE) as usize)))
@@ -63,7 +63,7 @@ impl MemoryBackend {
         Self { shards }
     }
 
-    /// Calls `visit` with each shard a range touches and the place in that shard.
+    /// Calls `visit` with each shard that `range` touches and the byte range within that shard.
     fn each_shard(&self, range: ByteRange, mut visit: impl FnMut(&RwLock<Shard>, Range<usize>)) {
         let mut offset = range.offset.0;
         while offset < range.end().0 {
@@ -155,7 +155,7 @@ pub struct MemoryExports {
 }
 
 impl MemoryExports {
-    /// Adds a device of `size` zeros.
+    /// Adds a zero-filled device of `size` bytes.
     #[must_use]
     pub fn with(self, name: &str, size: ByteCount, read_only: bool) -> Self {
         let info = ExportInfo {
@@ -171,7 +171,7 @@ impl MemoryExports {
         Self { exports: RwLock::new(exports) }
     }
 
-    /// Takes a device away; its connections end.
+    /// Removes a device and closes its connections.
     pub fn remove(&self, name: &str) {
         if let Some(gone) = self.exports.write().unwrap_or_else(PoisonError::into_inner).remove(name) {
             gone.ended.cancel();

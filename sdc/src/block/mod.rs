@@ -1,7 +1,7 @@
-//! What the front end (NBD) and the back end (the cluster) agree on: a block device addressed by byte ranges.
+//! The interface between the front end (NBD) and the back end (the cluster): a block device addressed by byte ranges.
 //!
-//! The front end has checked every range against the size of the export before it calls a backend, and the rights
-//! against its read-only flag. Ranges need not be aligned to blocks: sub-block edges are the primary's work (S15).
+//! Before it calls a backend, the front end checks each request against the export's size and read-only flag. Ranges
+//! need not be block-aligned: the primary merges partial blocks (S15).
 
 mod extents;
 mod memory;
@@ -21,9 +21,9 @@ pub use payload::{Payload, Piece};
 /// Consecutive bytes of a device. Never reaches past 2^64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteRange {
-    /// Where it starts.
+    /// The offset of the first byte.
     pub offset: ByteOffset,
-    /// How long it is; not zero when a backend is called.
+    /// The length; never zero in a call to a backend.
     pub length: ByteCount,
 }
 
@@ -33,42 +33,42 @@ impl ByteRange {
         Self { offset: ByteOffset(offset), length: ByteCount(length) }
     }
 
-    /// The first byte after it.
+    /// Returns the exclusive end of the range.
     pub const fn end(&self) -> ByteOffset {
         ByteOffset(self.offset.0 + self.length.0)
     }
 }
 
-/// When a change may be answered.
+/// When a write may be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// As the pool's write policy says.
     Policy,
-    /// Only when it is on non-volatile storage of every in-sync copy (NBD's FUA).
+    /// Only when the write is on non-volatile storage of every in-sync replica (NBD's FUA).
     Stable,
 }
 
 /// How zeros may be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZeroOptions {
-    /// When it may be answered.
+    /// When the request may be acknowledged.
     pub durability: Durability,
-    /// The area stays provisioned: no hole is made of it (NBD's NO_HOLE).
+    /// Keep the range provisioned instead of punching a hole (NBD's NO_HOLE).
     pub keep_provisioned: bool,
-    /// Refuse with [`IoError::NotSupported`] if it were not faster than writing the zeros (NBD's FAST_ZERO).
+    /// Fail with [`IoError::NotSupported`] unless this is faster than writing the zeros (NBD's FAST_ZERO).
     pub only_if_fast: bool,
 }
 
-/// Why a request failed for good. Whatever waiting and retrying can cure has been waited for and retried before.
+/// Why a request failed permanently. The backend has already retried transient errors.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
-    /// The mapping or the export allows no change.
+    /// The mapping or the export is read-only.
     #[error("the export is read-only")]
     ReadOnly,
-    /// The cluster does not let this client do it.
+    /// The cluster denies this client the operation.
     #[error("not allowed: {0}")]
     NotAllowed(String),
-    /// The request makes no sense to the backend.
+    /// The backend rejects the request as invalid.
     #[error("invalid request: {0}")]
     Invalid(String),
     /// No space is left in the pool.
@@ -77,10 +77,11 @@ pub enum IoError {
     /// The request cannot be served in the way asked for.
     #[error("not supported: {0}")]
     NotSupported(&'static str),
-    /// Not begun, because its client or the process is ending. It is never answered: the client sends it again elsewhere.
+    /// The request was not started, because its connection or the process is closing. No reply is sent: the client
+    /// resends the request after reconnecting.
     #[error("shutting down")]
     ShuttingDown,
-    /// The device is no longer there for this client.
+    /// The volume was unmapped from this client.
     #[error("{0} is no longer mapped to this client")]
     Unmapped(String),
     /// Acknowledged writes that were not flushed may be lost (S14).
@@ -91,21 +92,21 @@ pub enum IoError {
     Failed(String),
 }
 
-/// A block device. Calls run at the same time; overlapping ones are ordered by the backend in some one order.
+/// A block device. Calls run concurrently; the backend serialises overlapping ones in an unspecified order.
 ///
-/// Dropping a returned future abandons the wait, not the change: a write may still happen.
+/// Dropping a returned future does not cancel the operation: a write may still execute.
 pub trait BlockBackend: Send + Sync + 'static {
-    /// The client of this handle is gone, or will be told nothing more: what has not begun is not wanted any more, and fails
-    /// with [`IoError::ShuttingDown`].
+    /// Signals that this handle's client has disconnected or will get no more replies. Requests that have not started
+    /// fail with [`IoError::ShuttingDown`].
     fn hang_up(&self) {}
 
-    /// How many bytes one connection may have under way here, if that is less than others may.
+    /// Returns this backend's limit on one connection's bytes in flight. It applies if lower than the server's limit.
     fn room(&self) -> usize {
         usize::MAX
     }
 
-    /// Bytes of writes that wait because there is no space. They do not count as under way, so that a TRIM which makes some is
-    /// read though it comes behind them.
+    /// Returns the bytes of writes that wait for space in a full pool. They do not count as in flight, so that a TRIM
+    /// queued behind them is still read and can free space.
     fn waiting_for_space(&self) -> usize {
         0
     }
@@ -121,29 +122,29 @@ pub trait BlockBackend: Send + Sync + 'static {
         durability: Durability,
     ) -> impl Future<Output = Result<(), IoError>> + Send;
 
-    /// Returns once every change answered before the call is on non-volatile storage.
+    /// Returns once every write acknowledged before the call is on non-volatile storage.
     fn flush(&self) -> impl Future<Output = Result<(), IoError>> + Send;
 
-    /// Says that a range is no longer needed. Only whole blocks of it may be dropped; they then read as zeros.
+    /// Discards a range. Only its whole blocks may be dropped; they then read as zeros.
     fn trim(&self, range: ByteRange, durability: Durability) -> impl Future<Output = Result<(), IoError>> + Send;
 
     /// Makes a range read as zeros, to the byte.
     fn write_zeroes(&self, range: ByteRange, options: ZeroOptions) -> impl Future<Output = Result<(), IoError>> + Send;
 
-    /// Says that a range will be read soon. Doing nothing is right.
+    /// Hints that a range will be read soon. A backend may ignore the hint.
     fn cache(&self, _range: ByteRange) -> impl Future<Output = Result<(), IoError>> + Send {
         std::future::ready(Ok(()))
     }
 
-    /// Which parts of a range take space: consecutive extents from its start, at least one and at most `most`, not
-    /// beyond its end; they may cover less of it. Data is always a right answer; a hole must have been one, with every
-    /// change answered before the call.
+    /// Returns the allocation of a range as 1 to `most` consecutive extents from its start. They never extend beyond
+    /// the range, but may cover only part of it. Reporting data is always safe; a reported hole must reflect every
+    /// write acknowledged before the call.
     fn extents(&self, range: ByteRange, _most: usize) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {
         std::future::ready(Ok(vec![Extent { length: range.length, state: ExtentState::Data }]))
     }
 
-    /// As [`extents`](Self::extents), of what differs from a snapshot that [`Exports::base`] found: data may differ, a hole is
-    /// the same in both.
+    /// Like [`extents`](Self::extents), but compares with a snapshot found by [`Exports::base`]: `Data` extents may
+    /// differ, and `Hole` extents are unchanged.
     fn changes(
         &self,
         _since: VolumeId,
@@ -154,42 +155,42 @@ pub trait BlockBackend: Send + Sync + 'static {
     }
 }
 
-/// An export as a list shows it.
+/// An entry in the list of exports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportSummary {
-    /// The name that opens it.
+    /// The name by which the export is opened.
     pub name: String,
-    /// A line for people.
+    /// A human-readable description.
     pub description: String,
 }
 
-/// The smallest addressable piece of a volume that is not encrypted: a byte (docs/nbd.md says why not 512). The primary read-modify-writes what is smaller than a block (S15), so a
-/// client need not do it, which two clients of one volume could not do safely.
+/// The smallest addressable unit of an unencrypted volume: one byte (docs/nbd.md says why not 512). The primary does
+/// the read-modify-write for partial blocks (S15), which two clients of one volume could not do safely.
 pub const MINIMUM_BLOCK_SIZE: u32 = 1;
 
 /// What a client must know of an export before it sends requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportInfo {
-    /// Its canonical name (a client may have asked for the default export by an empty one).
+    /// The canonical name, even if the client opened the default export by the empty name.
     pub name: String,
-    /// A line for people.
+    /// A human-readable description.
     pub description: String,
-    /// Its size.
+    /// The size of the export.
     pub size: ByteCount,
-    /// Whether changes are refused.
+    /// Whether writes are refused.
     pub read_only: bool,
-    /// The least that can be read or written, and what offsets are multiples of.
+    /// The minimum IO size and offset alignment, in bytes.
     pub minimum_block: u32,
 }
 
 /// An opened export.
 #[derive(Debug)]
 pub struct Export<B> {
-    /// What the client is told of it.
+    /// The properties reported to the client.
     pub info: ExportInfo,
-    /// Where its requests go.
+    /// The device that serves the export's requests.
     pub backend: Arc<B>,
-    /// Cancelled when it is no longer offered: its connections answer what runs, and close.
+    /// Cancelled when the export is withdrawn: its connections then finish their requests in flight and close.
     pub ended: CancellationToken,
 }
 
@@ -205,36 +206,38 @@ pub enum OpenError {
     /// The volume is mapped, and has no such snapshot.
     #[error("volume {volume} has no snapshot {snapshot:?}")]
     NoSnapshot {
-        /// The volume of the name asked for.
+        /// The volume part of the requested name.
         volume: String,
-        /// The snapshot in it.
+        /// The snapshot part of the requested name.
         snapshot: String,
     },
-    /// It exists, and may not be used now.
+    /// The export exists but is currently unavailable.
     #[error("export {name:?} cannot be opened: {reason}")]
     Refused {
         /// The name asked for.
         name: String,
-        /// Why, in words for the client.
+        /// The reason, as sent to the client.
         reason: String,
     },
-    /// The process is ending.
+    /// The process is shutting down.
     #[error("shutting down")]
     ShuttingDown,
 }
 
-/// The devices that are there to be opened.
+/// The set of exports that clients can open.
 pub trait Exports: Send + Sync + 'static {
-    /// The kind of device behind them.
+    /// The type of block device that serves the exports.
     type Backend: BlockBackend;
 
     /// All exports, in the order of their names.
     fn list(&self) -> Vec<ExportSummary>;
 
-    /// Opens one by name. The empty name is the default export: the only one where there is only one.
+    /// Opens an export by name. The empty name selects the default export, which exists only if there is exactly one
+    /// export.
     fn open(&self, name: &str) -> impl Future<Output = Result<Export<Self::Backend>, OpenError>> + Send;
 
-    /// The snapshot of this name, if an export can be compared with it.
+    /// Looks up a snapshot by name as the base for changed-block queries. `None` if the export cannot be compared with
+    /// it.
     fn base(&self, _export: &ExportInfo, _snapshot: &str) -> Option<VolumeId> {
         None
     }

@@ -1,23 +1,23 @@
-//! What a read brings: bytes in pieces as they arrived, and holes that need no bytes.
+//! The result of a read: data buffers as they were received, and holes that take no memory.
 
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-/// Zeros to show a hole by; a larger one is shown by several slices of them.
+/// A shared zero buffer for expanding holes. A larger hole uses several slices of it.
 static ZEROS: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; 1 << 20]));
 
 /// A part of a payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
-    /// These bytes.
+    /// Stored bytes.
     Data(Bytes),
-    /// So many zeros, of which nothing is stored.
+    /// A run of this many zero bytes that are not stored.
     Hole(usize),
 }
 
 impl Piece {
-    /// Its length.
+    /// Returns the length in bytes.
     pub const fn len(&self) -> usize {
         match self {
             Self::Data(bytes) => bytes.len(),
@@ -25,16 +25,16 @@ impl Piece {
         }
     }
 
-    /// Whether it has no length.
+    /// Whether the length is zero.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// The bytes of a read, in pieces as they arrived: a range over several chunks need not be copied together.
+/// The data of a read, kept in pieces so that a read across several chunks needs no copy into one buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Payload {
-    /// The first piece: the whole of most reads, so that these need no vector.
+    /// The first piece. Most reads have only one, and so need no vector allocation.
     pub first: Piece,
     /// The pieces after it, in order.
     pub rest: Vec<Piece>,
@@ -59,12 +59,12 @@ impl Payload {
         self.first.len() + self.rest.iter().map(Piece::len).sum::<usize>()
     }
 
-    /// Whether there is no byte in it.
+    /// Whether the payload has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether a part of it is a hole.
+    /// Whether any piece is a hole.
     pub fn has_holes(&self) -> bool {
         std::iter::once(&self.first).chain(&self.rest).any(|piece| matches!(piece, Piece::Hole(_)))
     }
@@ -74,7 +74,7 @@ impl Payload {
         std::iter::once(self.first).chain(self.rest)
     }
 
-    /// The bytes in order, those of holes too.
+    /// Returns the bytes in order, with holes expanded to zeros.
     pub fn pieces(self) -> impl Iterator<Item = Bytes> {
         self.into_pieces().flat_map(|piece| {
             let (data, mut zeros) = match piece {

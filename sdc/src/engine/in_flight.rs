@@ -1,4 +1,4 @@
-//! The start times of operations that have not finished, so that one that hangs is visible while it hangs.
+//! Tracks the start times of operations in flight, so that a hung operation is visible before it completes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -1,12 +1,12 @@
-//! The writes of one volume that are under way: their order where they overlap, and their operation ids.
+//! Tracks a volume's writes in flight: serialises overlapping writes and assigns operation ids.
 //!
-//! A write enters with its byte range and gets ids for its parts; it may run once no earlier one overlaps it, and
-//! leaves when nothing of it can happen any more. Ids rise in the order of entering, so the first id of the oldest write
-//! is the low-water mark below which the SDSs may forget (S7).
+//! A write enters with its byte range and gets one id per part. It may run once no earlier write overlaps it, and
+//! leaves when no part of it can still execute. Ids increase in order of entry, so the first id of the oldest write is
+//! the low-water mark, below which the SDSs may drop their deduplication records (S7).
 //!
-//! What waits for an earlier write, or for room in a full pool, is not under way at any SDS. It must not hold the mark down
-//! for a minute, or the SDSs would have to remember more than they can. So it gives its ids up, and takes later ones when it goes
-//! on.
+//! A write that is blocked by an earlier write or by a full pool is not in flight at any SDS. If it pinned the
+//! low-water mark for a minute, the SDSs' deduplication tables would overflow. So it releases its ids and takes new
+//! ones when it resumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,22 +17,22 @@ use tokio::sync::oneshot;
 
 use crate::block::ByteRange;
 
-/// Bits of an operation id below the boot counter: 2^40 parts of writes per start of the process.
+/// Bits of an operation id below the boot counter: allows 2^40 write parts per process start.
 const COUNTER_BITS: u32 = 40;
 
-/// Gives out operation ids: boot counter, then a counter over all volumes. Unique also across restarts (S7).
+/// Allocates operation ids: the boot counter, then a counter shared by all volumes. Unique across restarts (S7).
 #[derive(Debug)]
 pub struct OperationIds {
     next: AtomicU64,
 }
 
 impl OperationIds {
-    /// The ids of one start of the process.
+    /// Creates the allocator for the given boot counter.
     pub const fn new(boot: u64) -> Self {
         Self { next: AtomicU64::new((boot << COUNTER_BITS) + 1) }
     }
 
-    /// Goes on with the ids of a later start.
+    /// Skips ahead to the ids of a higher boot counter.
     pub(super) fn raise(&self, boot: u64) {
         self.next.fetch_max((boot << COUNTER_BITS) + 1, Ordering::Relaxed);
     }
@@ -45,32 +45,32 @@ impl OperationIds {
 #[derive(Debug)]
 struct Entry {
     range: ByteRange,
-    /// Set while it waits for an earlier one.
+    /// Wakes the write; set while an earlier overlapping write blocks it.
     turn: Option<oneshot::Sender<()>>,
-    /// Whether anything may be sent under the ids that it got when it entered.
+    /// Whether the ids assigned on entry may still be sent, and therefore pin the low-water mark.
     holds_its_ids: bool,
 }
 
 #[derive(Debug, Default)]
 struct Books {
-    /// The writes under way, by their first operation id.
+    /// The writes in flight, keyed by the first operation id assigned on entry.
     entries: BTreeMap<OperationId, Entry>,
-    /// The later ids of those that gave theirs up.
+    /// The first replacement id of each write that released its original ids and has resumed.
     later: BTreeSet<OperationId>,
 }
 
-/// See the module.
+/// The range lock and operation id table of one volume's writes.
 #[derive(Debug, Default)]
 pub struct Ledger {
     books: Mutex<Books>,
 }
 
-/// A write's place in the ledger.
+/// The result of entering a write in the ledger.
 #[derive(Debug)]
 pub struct Admission {
-    /// The id of its first part; the others follow.
+    /// The operation id of the write's first part; the other parts are numbered consecutively.
     pub first: OperationId,
-    /// Resolves when it may run, under [later ids](Ledger::go_on); `None` when it may at once.
+    /// Resolves when the write may run, under [new ids](Ledger::go_on). `None` if it may run immediately.
     pub turn: Option<oneshot::Receiver<()>>,
 }
 
@@ -78,7 +78,7 @@ impl Ledger {
     /// Enters a write of `parts` parts.
     pub fn enter(&self, range: ByteRange, parts: usize, ids: &OperationIds) -> Admission {
         let entries = &mut self.books().entries;
-        // Under the lock, so that ids rise in the order of entering.
+        // Allocated under the lock, so that ids increase in order of entry.
         let first = ids.take(parts);
         let blocked = entries.values().any(|earlier| overlap(earlier.range, range));
         let (sender, receiver) = if blocked { Some(oneshot::channel()).unzip() } else { (None, None) };
@@ -86,7 +86,7 @@ impl Ledger {
         Admission { first, turn: receiver }
     }
 
-    /// Takes a write out, and lets those run that waited for it alone.
+    /// Removes a write, and wakes the writes that no other write blocks.
     pub fn leave(&self, first: OperationId) {
         let entries = &mut self.books().entries;
         let Some(gone) = entries.remove(&first) else { return };
@@ -98,13 +98,13 @@ impl Ledger {
         for (id, range) in waiting {
             let free = !entries.range(..id).any(|(_, earlier)| overlap(earlier.range, range));
             if free && let Some(turn) = entries.get_mut(&id).and_then(|entry| entry.turn.take()) {
-                // One that gave up waiting leaves by itself.
+                // A waiter that has timed out or was cancelled removes its own entry.
                 let _ = turn.send(());
             }
         }
     }
 
-    /// Ids for so many parts of a write that gave up those it had.
+    /// Allocates `parts` new ids for a write that released its previous ones, and returns the first.
     pub fn go_on(&self, parts: usize, ids: &OperationIds) -> OperationId {
         let mut books = self.books();
         let first = ids.take(parts);
@@ -112,7 +112,7 @@ impl Ledger {
         first
     }
 
-    /// Nothing is sent any more under these ids, which a write got when it entered or when it went on.
+    /// Releases the ids starting at `first`, from `enter` or `go_on`: no further request will use them.
     pub fn give_up(&self, first: OperationId) {
         let mut books = self.books();
         if !books.later.remove(&first)
@@ -122,19 +122,19 @@ impl Ledger {
         }
     }
 
-    /// Every operation below this one is over. `None` when nothing is under way.
+    /// Returns the id below which every operation is finished, or `None` if no write holds ids.
     pub fn low_water(&self) -> Option<OperationId> {
         let books = self.books();
         let oldest = books.entries.iter().find(|(_, entry)| entry.holds_its_ids).map(|(first, _)| *first);
         oldest.into_iter().chain(books.later.first().copied()).min()
     }
 
-    /// How many writes are under way.
+    /// Returns the number of writes in the ledger, running or blocked.
     pub fn len(&self) -> usize {
         self.books().entries.len()
     }
 
-    /// Whether no write is under way.
+    /// Whether the ledger has no writes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -233,7 +233,7 @@ mod tests {
                         let range = ByteRange::new(offset, length);
                         inside.push((range, ledger.enter(range, 1, &ids), false));
                     } else {
-                        // A runner that is done or a waiter that gives up.
+                        // Either a running write completes or a blocked write is cancelled.
                         let (_, admission, _) = inside.remove(index.index(inside.len()));
                         ledger.leave(admission.first);
                     }

@@ -1,14 +1,14 @@
-//! What a client remembers of memory that may hold writes it acknowledged (S14), beyond its own death.
+//! Persists which placement groups may hold unflushed writes, so that FLUSH stays correct across an SDC restart (S14).
 //!
-//! An application goes on through a restart of the SDC (NBD clients connect again), and its next FLUSH is to cover what was
-//! acknowledged before. So before the first write under a volatility id is acknowledged, the group and the id are on disk
-//! here: `DATA_DIR/unflushed-VOLUME.json`, replaced whole and synced. Ids change rarely, so this is rarely written. After a
-//! restart each marked group may hold writes under its marked id, and the first FLUSH names exactly these: if a group has
-//! lost that memory meanwhile, the FLUSH fails. It may have lost nothing that was not flushed before; then the client is
-//! told of a loss that did not happen, never the other way.
+//! An application survives a restart of the SDC (NBD clients reconnect), and its next FLUSH must cover the writes
+//! acknowledged before. So before the first write under a volatility id is acknowledged, the PG and the id (a *mark*)
+//! are stored in `DATA_DIR/unflushed-VOLUME.json`, which is replaced atomically and synced. Volatility ids rarely
+//! change, so the file is rarely written. After a restart, the first FLUSH names exactly the marked ids, and fails if a
+//! PG's id has changed since. That can report a loss although everything had been flushed, but it never hides a loss.
 //!
-//! The marks go when everything is flushed at an orderly end or the volume is unmapped, and do not count on another boot of
-//! the host: the applications of before are gone with it. One on another host that outlived it is not covered.
+//! Marks are removed after the flush at a graceful shutdown and when the volume is unmapped. They are ignored after a
+//! reboot of the host, which also ends local applications. An application on another host that survives the reboot is
+//! not covered.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,44 +18,44 @@ use pflex_proto::ids::{PgId, VolatilityId, VolumeId};
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
-/// The version this code writes, and the only one there is.
+/// The file format version; no other version exists.
 const VERSION: u32 = 1;
 
-/// Groups and the memory that may hold what was acknowledged in them.
+/// For each PG, the volatility id under which its writes were acknowledged.
 pub(super) type Memories = BTreeMap<PgId, VolatilityId>;
 
 #[derive(Debug, Deserialize, Serialize)]
 struct Stored {
     version: u32,
-    /// The kernel's id of the boot they are of.
+    /// The kernel's boot id when the file was written.
     boot: String,
     groups: Vec<(PgId, VolatilityId)>,
 }
 
-/// Where marks are kept.
+/// On-disk store of marks: the PGs and volatility ids under which a volume may have unflushed writes.
 #[derive(Clone, Debug)]
 pub struct Marks {
-    /// None: nowhere; tests that do not restart.
+    /// The directory and the kernel's boot id. `None` disables persistence.
     place: Option<(PathBuf, String)>,
 }
 
 impl Marks {
-    /// In this directory.
+    /// Creates a store that keeps its files in `dir`.
     pub fn in_dir(dir: PathBuf) -> Self {
-        // Where it cannot be read every boot looks like the same one, which errs on the safe side.
+        // If the boot id is unreadable, all boots look the same and marks are kept, which is the safe side.
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Self { place: Some((dir, boot.trim().to_owned())) }
     }
 
-    /// None are kept.
+    /// Creates a store that persists nothing.
     pub const fn forgotten() -> Self {
         Self { place: None }
     }
 
-    /// What an earlier process of this boot of the host left.
+    /// Loads the marks that an earlier process left for the volume since the host last booted.
     ///
     /// # Errors
-    /// With why nobody knows.
+    /// If the file is unreadable, corrupt or of an unknown version.
     pub(super) fn load(&self, volume: VolumeId) -> Result<Memories, String> {
         let Some((path, boot)) = self.path(volume) else { return Ok(Memories::new()) };
         let Some(content) = durable::read_if_exists(&path).map_err(|error| error.to_string())? else {
@@ -72,10 +72,10 @@ impl Marks {
         }
     }
 
-    /// Replaces the marks of a volume, durably. Blocks on the disk.
+    /// Durably replaces the marks of a volume. Blocks on disk IO.
     ///
     /// # Errors
-    /// With why they are not on disk.
+    /// If the file cannot be written.
     pub(super) fn save(&self, volume: VolumeId, groups: &Memories) -> Result<(), String> {
         let Some((path, boot)) = self.path(volume) else { return Ok(()) };
         let groups = groups.iter().map(|(pg, memory)| (*pg, *memory)).collect();
@@ -84,7 +84,8 @@ impl Marks {
         durable::replace(&path, &content).map_err(|error| error.to_string())
     }
 
-    /// Everything of the volume is flushed, or nobody will ask any more. A mark that stays does no harm.
+    /// Deletes the marks of a volume that is fully flushed or unmapped. A failure is only logged: stale marks lose no
+    /// data.
     pub(super) fn remove(&self, volume: VolumeId) {
         let Some((path, _)) = self.path(volume) else { return };
         match std::fs::remove_file(&path) {

@@ -1,11 +1,11 @@
-//! A volume as one connection of one mapping uses it: within the mapping's limits, timed and counted.
+//! The per-connection backend of a mapped volume: applies the mapping's limits, and records latencies and counters.
 //!
-//! An operation is a request of the client, and its bytes are those that travel: a TRIM or WRITE_ZEROES counts as one
-//! operation without bytes, FLUSH, CACHE and BLOCK_STATUS are free. The time of a request is what the client sees, with the
-//! time that it was held back; its deadline begins when it has passed. A write that is held back has its place among
-//! overlapping writes already; what is held back when its client is gone is not begun any more.
+//! Each client request counts as one operation plus the bytes that it transfers: TRIM and WRITE_ZEROES count as one
+//! operation without bytes; FLUSH, CACHE and BLOCK_STATUS are free. Recorded latency is what the client sees, including
+//! throttling delay, but the IO deadline starts only after the throttle. A throttled write already holds its position
+//! among overlapping writes. Requests that are still throttled when their client disconnects are never started.
 //!
-//! A request is also the first span of its trace, if there is a collector.
+//! If a trace collector is configured, each request is also the root span of a trace.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,23 +23,23 @@ use super::volume::{Gate, Volume, VolumeBackend};
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, ZeroOptions};
 use crate::cipher::VolumeCipher;
 
-/// What all connections of a mapping share.
+/// The throttle and metrics that all connections of a mapping share.
 #[derive(Debug)]
 pub struct Usage {
-    /// The limits.
+    /// Enforces the mapping's limits.
     pub throttle: Arc<Throttle>,
-    /// How long reads took.
+    /// Latency of reads.
     pub reads: Histogram,
-    /// Writes, trims and zeros.
+    /// Latency of writes, trims and write-zeroes.
     pub writes: Histogram,
-    /// Flushes.
+    /// Latency of flushes.
     pub flushes: Histogram,
-    /// Connections that have it open now.
+    /// The number of open connections.
     pub connections: AtomicU32,
 }
 
 impl Usage {
-    /// Nothing yet, without limits.
+    /// Creates empty metrics and a throttle without limits.
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             throttle: Throttle::new(),
@@ -51,7 +51,7 @@ impl Usage {
     }
 }
 
-/// The limits of a mapping, as one connection meets them.
+/// One connection's lane in the throttle of a mapping.
 #[derive(Debug)]
 struct Limited {
     throttle: Arc<Throttle>,
@@ -72,12 +72,12 @@ impl Drop for Limited {
     }
 }
 
-/// See the module.
+/// One connection's [`BlockBackend`] for a volume, with throttling, metrics, tracing and encryption.
 #[derive(Debug)]
 pub struct MeteredBackend {
     volume: VolumeBackend<Limited>,
     usage: Arc<Usage>,
-    /// Of an encrypted volume.
+    /// Set if the volume is encrypted.
     cipher: Option<VolumeCipher>,
 }
 
@@ -87,11 +87,12 @@ impl Drop for MeteredBackend {
     }
 }
 
-/// Bytes that a connection of a limited mapping may have under way: what is held back is memory that others need.
+/// Maximum bytes in flight per connection of a throttled mapping: delayed requests hold memory that other mappings
+/// need.
 const LIMITED_ROOM: usize = 4 << 20;
 
 impl MeteredBackend {
-    /// The volume for one more connection of this [`Volume::session`].
+    /// Creates the backend for a new connection. `session` comes from [`Volume::session`].
     pub fn new(
         volume: Arc<Volume>,
         session: CancellationToken,
@@ -104,12 +105,13 @@ impl MeteredBackend {
         Self { volume: VolumeBackend::new(volume, session, gate), usage, cipher }
     }
 
-    /// Refuses what cuts a sector of an encrypted volume.
+    /// Rejects a range that is not sector-aligned, if the volume is encrypted.
     fn check(&self, range: ByteRange) -> Result<(), IoError> {
         self.cipher.as_ref().map_or(Ok(()), |cipher| cipher.check(range))
     }
 
-    /// Takes a function, because a future that is passed in would be stored twice and copied with every request.
+    /// Times and traces a request. Takes a closure, because a future argument would be stored twice and copied per
+    /// request.
     async fn timed<T, F: Future<Output = Result<T, IoError>>>(
         &self,
         what: &'static str,

@@ -1,16 +1,17 @@
-//! The back end: volumes of the cluster as [block devices](crate::block::BlockBackend).
+//! The IO engine: exposes the cluster's volumes as [block devices](crate::block::BlockBackend).
 //!
-//! A request is split by chunk ([`plan`]), writes are admitted in the order of their overlaps and given operation ids
-//! ([`ledger`]), each part is sent to the primary of its placement group ([`routes`]) over the one connection to that
-//! device ([`link`]), in a session made with a token ([`tokens`]); whatever goes wrong is waited out and sent again
-//! ([`verdict`], [`volume`]) until the deadline of the IO. For whom it waits long is noted ([`waits`]). What a mapping
-//! limits is held back before ([`metered`], [`limits`]).
+//! A request is split by chunk ([`plan`]). Overlapping writes are serialised and given operation ids ([`ledger`]). Each
+//! part is sent to the primary of its placement group ([`routes`]) over the single connection to that device
+//! ([`link`]), in a session opened with a token ([`tokens`]). Failed attempts are retried until the IO deadline
+//! ([`verdict`], [`volume`]). Devices that stall IO are tracked for reporting ([`waits`]). A mapping's IOPS and
+//! bandwidth limits are applied before anything is sent ([`metered`], [`limits`]).
 //!
-//! What must never happen, and where it is prevented:
-//! - a write executed twice: each part has one operation id on every resend (S7, `ledger`);
-//! - an old write landing after a newer one was acknowledged: overlapping writes of this process wait for one another, and
-//!   an abandoned one keeps its place until it is fenced by a newer session or a newer epoch (S9, `volume::write`);
-//! - wrong data: every read is checked against the checksums that were computed here when it was written (`volume`).
+//! Safety properties, and where they are enforced:
+//! - No write executes twice: each part keeps its operation id across retries (S7, `ledger`).
+//! - No old write lands after a newer one was acknowledged: overlapping writes of this process are serialised, and an
+//!   abandoned write keeps its range locked until a newer session or epoch has fenced it (S9, `volume::write`).
+//! - No corrupt data is returned: every read is verified against the checksums that the client computed at write time
+//!   (`volume`).
 
 pub mod in_flight;
 pub mod ledger;
@@ -39,30 +40,30 @@ pub use routes::Routes;
 pub use tokens::{TokenKeeper, TokenSource, VolumeAuth};
 pub use volume::{Volume, VolumeSpec};
 
-/// Who this client is.
+/// The identity of this SDC process.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
-    /// The cluster it belongs to.
+    /// The cluster that the SDC belongs to.
     pub cluster: ClusterId,
-    /// Its id there.
+    /// The SDC's id in that cluster.
     pub sdc: SdcId,
-    /// This run of the process.
+    /// Identifies this run of the process.
     pub process: ProcessId,
-    /// How often the client has started; raised and synced before the first IO (S9).
+    /// The SDC's boot counter, incremented and synced to disk before the first IO (S9).
     pub boot: u64,
 }
 
-/// How long the engine waits for what.
+/// The engine's timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
-    /// An IO that could not be done in this time fails with EIO.
+    /// An IO that has not completed within this time fails with EIO.
     pub io_deadline: Duration,
-    /// A write for which the pool has no room fails with ENOSPC after this time.
+    /// A write to a full pool is retried for this long, then fails with ENOSPC.
     pub full_wait: Duration,
-    /// A request without an answer for this time is sent again in a newer session. Connections that break and
-    /// primaries that move are noticed at once, so this only catches a device that hangs.
+    /// A request that gets no reply within this time is resent in a newer session. Broken connections and primary
+    /// changes are detected immediately, so this only catches a hung device.
     pub request_timeout: Duration,
-    /// Time for connecting and the greeting.
+    /// Timeout for connecting, including the `Hello` handshake.
     pub connect_timeout: Duration,
 }
 
@@ -77,8 +78,8 @@ impl Default for Patience {
     }
 }
 
-/// The generations of this process's sessions: every session that is opened anew gets a higher one (S9). One counter for
-/// all volumes, so it also rises for a volume that is unmapped and mapped again.
+/// Allocates session generations: each new session gets a higher one (S9). All volumes share the counter, so
+/// generations also increase across an unmap and remap of a volume.
 #[derive(Debug)]
 pub struct Generations {
     process: ProcessId,
@@ -97,7 +98,7 @@ impl Generations {
     }
 }
 
-/// What all volumes of the process share.
+/// State shared by all volumes of the process.
 #[derive(Debug)]
 pub struct Engine {
     identity: Identity,
@@ -113,7 +114,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// An engine whose tasks run on the present tokio runtime, and which keeps its marks there.
+    /// Creates an engine whose tasks run on the current tokio runtime. `marks` persists which PGs have unflushed
+    /// writes.
     pub fn new(identity: Identity, patience: Patience, routes: Arc<Routes>, marks: Marks) -> Arc<Self> {
         Arc::new(Self {
             identity,
@@ -129,26 +131,27 @@ impl Engine {
         })
     }
 
-    /// From now on sessions and writes have numbers of this start: a process that went on without the MDMs has registered,
-    /// and is above whatever registered in between. What is under way keeps the numbers it has.
+    /// Raises the boot counter used for new session generations and operation ids. Called when a process that started
+    /// without the MDMs has registered, so that it outranks any process that registered in between. Requests in flight
+    /// keep their numbers.
     pub fn raise(&self, boot: u64) {
         self.generations.boot.fetch_max(boot, Ordering::Relaxed);
         self.operations.raise(boot);
     }
 
-    /// Makes something whose tasks run where the engine's do.
+    /// Runs `make` in the engine's runtime context, so that tasks it spawns run on that runtime.
     pub fn enter<T>(&self, make: impl FnOnce() -> T) -> T {
         let _inside = self.runtime.enter();
         make()
     }
 
-    /// Where placement groups are.
+    /// Returns the routing table of placement groups.
     pub const fn routes(&self) -> &Arc<Routes> {
         &self.routes
     }
 
-    /// The volume of `spec`, made when it is not there yet; else it follows this spec from now on. All users of a volume
-    /// share one: the order of overlapping writes must be one order.
+    /// Returns the volume for `spec`, creating it or updating its spec. All users of a volume share one instance,
+    /// because overlapping writes need a single order.
     pub fn volume(self: &Arc<Self>, spec: VolumeSpec, auth: &Arc<VolumeAuth>) -> Arc<Volume> {
         let mut volumes = self.volumes.lock().expect("no holder panics");
         match volumes.entry(spec.id) {
@@ -162,31 +165,31 @@ impl Engine {
         }
     }
 
-    /// All volumes that were made and not forgotten.
+    /// Returns all volumes that the engine currently tracks.
     pub fn volumes(&self) -> Vec<Arc<Volume>> {
         self.volumes.lock().expect("no holder panics").values().cloned().collect()
     }
 
-    /// Forgets a volume that is no longer mapped. Those who still hold it can go on.
+    /// Drops an unmapped volume and its unflushed-write marks. Existing handles remain usable.
     pub fn forget(&self, volume: VolumeId) {
         self.volumes.lock().expect("no holder panics").remove(&volume);
         self.marks.remove(volume);
     }
 
-    /// Flushes what can be flushed, at an orderly end.
+    /// Flushes all volumes of writeback pools, best effort, at a graceful shutdown.
     pub async fn settle(&self) {
         let volumes = self.volumes().into_iter().filter(|volume| volume.spec().writeback);
         futures::future::join_all(volumes.map(|volume| async move { volume.settle().await })).await;
     }
 
-    /// Closes all volumes and keeps their marks. Volumes hold the engine, so without this it would never be freed.
+    /// Closes all volumes but keeps their unflushed-write marks. Breaks the reference cycle between volumes and engine.
     pub fn release(&self) {
         self.volumes.lock().expect("no holder panics").drain().for_each(|(_, volume)| volume.close());
     }
 
-    /// The link to a device, made when it is not there yet.
+    /// Returns the link to a device, starting it on first use.
     fn link(&self, device: DeviceId) -> link::Link {
-        // Every request comes by here, so threads must not wait for one another.
+        // Hot path: take only the read lock, so that threads do not contend.
         if let Some(link) = self.links.read().expect("no holder panics").get(&device) {
             return link.clone();
         }
@@ -208,15 +211,15 @@ impl Engine {
         link::Greeting { cluster, sdc, process, device }
     }
 
-    /// What IO waits for.
+    /// Returns the record of devices on which IO is stalled.
     pub fn waits(&self) -> &waits::Waits {
         &self.waits
     }
 
-    /// Whether a device answers a new connection, whatever it says, and large packets pass.
+    /// Checks that a device answers a new connection, even with a refusal, and that full-size packets get through.
     ///
     /// # Errors
-    /// Why it does not.
+    /// Describes why the device is unreachable.
     pub async fn probe(&self, device: DeviceId) -> Result<(), String> {
         link::probe(self.greeting(device), self.patience, &self.routes).await
     }

@@ -1,7 +1,8 @@
-//! Tokens of single operations, for volumes in per-io mode (S21).
+//! Fetches single-operation tokens for volumes in per-io mode (S21).
 //!
-//! Each attempt of an operation asks for a token that names it and the device it goes to, and uses it once. What waits while one
-//! request to the MDM is under way goes into the next, so that a deep queue costs one command for many operations.
+//! Each attempt of an operation needs a single-use token that names the operation and the target device. Operations
+//! that arrive while a request to the MDM is in flight are batched into the next one, so a deep queue costs one Raft
+//! command for many operations.
 
 use std::time::Duration;
 
@@ -12,31 +13,31 @@ use tracing::debug;
 
 use super::tokens::TokenSource;
 
-/// Operations in one request to the MDM: a command of some 20 KiB.
+/// Maximum operations per request to the MDM, which makes a Raft command of about 20 KiB.
 const BATCH: usize = 512;
-/// After a request in which nothing was granted: refusals cost the cluster a command, too.
+/// Delay after a batch in which every token was refused: a refusal also costs a Raft command.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Operations that wait for one; further ones wait to be taken in.
+/// Capacity of the queue of token requests; further callers block.
 const WAITING: usize = 4096;
 
-/// One operation that a token is wanted for.
+/// The operation that a per-io token is requested for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// Of which volume.
+    /// The volume to access.
     pub volume: VolumeId,
-    /// Who is asked to execute it.
+    /// The device that will execute the operation.
     pub device: DeviceId,
-    /// The write's id; 0 for what reads.
+    /// The operation id of a write; 0 for reads and queries.
     pub operation: OperationId,
-    /// `ReadWrite` is a write.
+    /// `ReadWrite` for a write, otherwise `Read`.
     pub rights: Rights,
-    /// First byte of the volume.
+    /// Start of the byte range in the volume.
     pub from: ByteOffset,
-    /// First byte beyond.
+    /// End of the byte range, exclusive.
     pub to: ByteOffset,
 }
 
-/// A signed token, or why there is none.
+/// A signed token, or the reason why none was issued.
 pub type Planned = Result<Vec<u8>, String>;
 
 #[derive(Debug)]
@@ -45,7 +46,7 @@ struct Asked {
     answer: oneshot::Sender<Planned>,
 }
 
-/// Where operations ask; served by [`super::TokenKeeper::run`].
+/// The queue of requests for per-io tokens, served by [`super::TokenKeeper::run`].
 #[derive(Debug)]
 pub struct PlanDesk {
     asked: mpsc::Sender<Asked>,
@@ -60,10 +61,10 @@ impl Default for PlanDesk {
 }
 
 impl PlanDesk {
-    /// Asks for a token of one operation. Without an MDM this waits; the caller says how long.
+    /// Requests a token for one operation. Waits while no MDM is available, so the caller must apply a timeout.
     ///
     /// # Errors
-    /// Why there is none.
+    /// The reason why no token was issued.
     pub async fn token(&self, plan: Plan) -> Planned {
         let (answer, answered) = oneshot::channel();
         let ended = || "this client is going down".to_owned();
@@ -71,12 +72,12 @@ impl PlanDesk {
         answered.await.unwrap_or_else(|_dropped| Err(ended()))
     }
 
-    /// Asks `source` for what is wanted, for ever.
+    /// Forwards queued token requests to `source` in batches. Never returns.
     pub(super) async fn serve(&self, source: &impl TokenSource) {
         let mut waiting = self.waiting.lock().await;
         let mut batch = Vec::new();
         while waiting.recv_many(&mut batch, BATCH).await > 0 {
-            // Who gave up meanwhile needs none.
+            // Skip callers that were cancelled while queued.
             batch.retain(|asked| !asked.answer.is_closed());
             let plans: Vec<_> = batch.iter().map(|asked| asked.plan).collect();
             if plans.is_empty() {
@@ -87,7 +88,7 @@ impl PlanDesk {
             match planned {
                 Ok(planned) => {
                     let is_vain = planned.iter().all(Result::is_err);
-                    // One that the answer lacks is dropped, and asks again.
+                    // A request that the reply omits is dropped, and its caller retries.
                     for (asked, planned) in batch.drain(..).zip(planned) {
                         let _ = asked.answer.send(planned);
                     }
@@ -112,7 +113,7 @@ mod tests {
     use super::super::tokens::Issued;
     use super::*;
 
-    /// Takes so long for each request, refuses odd operations, and notes how many it was asked for.
+    /// A token source with a fixed delay that refuses odd operation ids and records the batch sizes.
     struct Slow(Duration, Arc<StdMutex<Vec<usize>>>);
 
     impl TokenSource for Slow {

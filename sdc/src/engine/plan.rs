@@ -1,33 +1,33 @@
-//! Cuts byte ranges of a volume into parts of one chunk each.
+//! Splits byte ranges of a volume into parts of one chunk each.
 
 use pflex_proto::geometry::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of};
 use pflex_proto::ids::{ChunkId, LayerId, PgId, PoolId, VtreeId};
 
 use crate::block::ByteRange;
 
-/// What decides where the chunks of a volume are.
+/// The parameters that map a volume's chunks to placement groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// The pool of the volume.
     pub pool: PoolId,
-    /// Placement groups of the pool: a power of two.
+    /// The number of placement groups in the pool: a power of two.
     pub pg_count: u32,
     /// The volume's tree.
     pub vtree: VtreeId,
-    /// The layer it writes.
+    /// The layer that the volume's requests name.
     pub layer: LayerId,
 }
 
 /// A piece of a request inside one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// Where the chunk is.
+    /// The placement group of the chunk.
     pub pg: PgId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// First byte in the chunk.
+    /// The offset of the first byte within the chunk.
     pub offset: u32,
-    /// Bytes; at least one.
+    /// The length in bytes; at least 1.
     pub length: u32,
 }
 
@@ -52,8 +52,8 @@ impl Layout {
     }
 }
 
-/// A range in up to three pieces: its whole blocks, and the bytes before and after them, in order. Zeros in whole blocks
-/// become holes; in a piece with them, the edges would make all of it a write of bytes.
+/// Splits a range into up to three pieces: unaligned head, whole blocks, unaligned tail. Zeroing whole blocks punches
+/// holes, whereas a piece with an unaligned edge would be written entirely as data.
 pub fn at_block_borders(range: ByteRange) -> impl Iterator<Item = ByteRange> {
     let (start, end) = (range.offset.0, range.end().0);
     let middle = whole_blocks(range).unwrap_or(ByteRange::new(end, 0));
@@ -63,7 +63,7 @@ pub fn at_block_borders(range: ByteRange) -> impl Iterator<Item = ByteRange> {
         .map(|(from, to)| ByteRange::new(from, to - from))
 }
 
-/// The whole blocks of a range, which are all that a TRIM drops; `None` when there is not one.
+/// Returns the whole blocks inside a range, which are all that a TRIM discards, or `None` if there are none.
 pub fn whole_blocks(range: ByteRange) -> Option<ByteRange> {
     let block = u64::from(BLOCK_SIZE);
     let start = range.offset.0.next_multiple_of(block);

@@ -1,7 +1,8 @@
-//! Where placement groups are: fed by the cluster map and by what SDSs answer, read by every request.
+//! The routing table from placement groups to primaries. Updated from the cluster map and from SDS refusals, and read
+//! by every request.
 //!
-//! Knowledge only ever grows by epoch: a primary that refuses names a configuration that the map may not have brought
-//! yet, and a map that is behind must not undo it.
+//! A route's epoch never decreases: a refusal can carry a configuration that is newer than the map, and a stale map
+//! must not overwrite it.
 
 use std::collections::HashMap;
 use std::sync::{PoisonError, RwLock};
@@ -11,25 +12,25 @@ use pflex_proto::ids::{DeviceId, Epoch, PgId, SdsId, VolatilityId};
 use pflex_proto::pg::PgConfig;
 use tokio::sync::watch;
 
-/// The primary of a placement group, in the epoch that made it one.
+/// The primary of a placement group in one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The epoch a request must name.
     pub epoch: Epoch,
-    /// Where it goes; none while no in-sync copy is alive.
+    /// The device to send requests to; `None` while no in-sync replica is alive.
     pub primary: Option<DeviceId>,
-    /// The memory that writes are acknowledged with (S14).
+    /// The volatility id under which the PG acknowledges writes (S14).
     pub volatility: VolatilityId,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     pgs: HashMap<PgId, Route>,
-    /// The server of each device, and where its data plane is.
+    /// The SDS and data-plane address of each device.
     addresses: HashMap<DeviceId, (SdsId, Endpoint)>,
 }
 
-/// The routes of one process.
+/// The routing table of this process: the primary of each PG and the address of each device.
 #[derive(Debug)]
 pub struct Routes {
     table: RwLock<Table>,
@@ -43,7 +44,8 @@ impl Default for Routes {
 }
 
 impl Routes {
-    /// Takes a whole map: configurations of all placement groups, and the SDS of each device with its data-plane address.
+    /// Replaces the table with the PG configurations and device addresses of a cluster map. Keeps routes with a newer
+    /// epoch.
     pub fn replace<'a>(
         &self,
         configs: impl IntoIterator<Item = &'a PgConfig>,
@@ -64,7 +66,7 @@ impl Routes {
         self.notify();
     }
 
-    /// Takes one configuration that an SDS answered with. Whether it was news.
+    /// Applies a configuration from an SDS's refusal. Returns whether it was newer than the known route.
     pub fn learn(&self, config: &PgConfig) -> bool {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         let new = route_of(config);
@@ -82,7 +84,7 @@ impl Routes {
         is_news
     }
 
-    /// The route of a placement group; `None` when the map has no such group.
+    /// Returns the route of a placement group, or `None` if the map has no such PG.
     pub fn route(&self, pg: PgId) -> Option<Route> {
         self.table.read().unwrap_or_else(PoisonError::into_inner).pgs.get(&pg).copied()
     }
@@ -92,7 +94,7 @@ impl Routes {
         self.table.read().unwrap_or_else(PoisonError::into_inner).addresses.get(&device).cloned()
     }
 
-    /// Tells of every change after this call.
+    /// Returns a receiver that is notified of every later change to the table.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }

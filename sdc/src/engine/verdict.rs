@@ -1,32 +1,32 @@
-//! What to do after a request was not done: the one place that tells what waiting can cure from what it cannot.
+//! The retry policy: classifies a failed attempt as retryable or permanent.
 
 use pflex_proto::data::{Refusal, RefusalCode};
 
 use super::link::AttemptError;
 use crate::block::IoError;
 
-/// What to do next.
+/// The action to take after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Send it again at once: something was learned.
+    /// Retry immediately, because the route or the session has changed.
     Again,
-    /// Send it again after a pause, or when the map changes.
+    /// Retry after a backoff, or as soon as the route changes.
     Wait,
-    /// Send it again when there is another token.
+    /// Request a new token, and retry when it arrives or after a backoff.
     NewToken,
-    /// Send it again for a moment: the SDS may not have heard of a change that this client knows (a mapping, a new size). If
-    /// it still says so then, it is right.
+    /// Retry for a grace period, then fail with this error. The SDS's map may lack a change that this client already
+    /// knows, such as a new mapping or size.
     Grace(IoError),
-    /// The pool is full. Somebody may delete or trim, or add a device: send it again now and then, for a while.
+    /// The pool is full. Retry periodically for a limited time, since a delete, a trim or a new device may free space.
     Full,
-    /// It cannot succeed.
+    /// Fail with this error: retrying cannot help.
     Final(IoError),
 }
 
-/// Judges an attempt. `learned` says whether the configuration in a refusal was news.
+/// Classifies a failed attempt. `learned` says whether the refusal carried a newer PG configuration.
 pub fn judge(error: &AttemptError, learned: bool) -> Verdict {
     match error {
-        // The primary moved, or the session is a newer one by now: the next attempt is another one.
+        // The next attempt goes to another primary or uses a newer session.
         AttemptError::Moved | AttemptError::Retired => Verdict::Again,
         AttemptError::Unreachable(_) | AttemptError::Lost | AttemptError::BadReply(_) => Verdict::Wait,
         AttemptError::NoToken => Verdict::NewToken,
@@ -39,18 +39,18 @@ fn judge_refusal(refusal: &Refusal, learned: bool) -> Verdict {
     let failed = || Verdict::Final(IoError::Failed(refusal.why.clone()));
     match refusal.code {
         RefusalCode::WrongEpoch | RefusalCode::NotPrimary if learned => Verdict::Again,
-        // The SDS is behind this client, or both know no better yet.
+        // The SDS's map is older than this client's, or neither knows the new primary yet.
         RefusalCode::WrongEpoch | RefusalCode::NotPrimary => Verdict::Wait,
-        // A mix-up of addresses, which the map will mend.
+        // The address reached the wrong peer; a map update will correct it.
         RefusalCode::WrongCluster | RefusalCode::WrongTarget | RefusalCode::WrongVersion => Verdict::Wait,
         // The link opens another session for the next attempt.
         RefusalCode::NoSession | RefusalCode::StaleGeneration => Verdict::Wait,
         RefusalCode::NotAuthentic | RefusalCode::TokenExpired => Verdict::NewToken,
         RefusalCode::NotReady | RefusalCode::Busy | RefusalCode::ShuttingDown => Verdict::Wait,
-        // The same operation id makes these safe (S7).
+        // Safe to retry, because the operation id deduplicates the write (S7).
         RefusalCode::OutcomeUnknown | RefusalCode::BadChecksum => Verdict::Wait,
         RefusalCode::NoSpace => Verdict::Full,
-        // Its mode never changes, so the map of one side is not of this volume.
+        // A volume's token mode never changes, so `NoOperationToken` means that client or SDS has a stale map.
         RefusalCode::NotAllowed | RefusalCode::NoOperationToken => {
             Verdict::Grace(IoError::NotAllowed(refusal.why.clone()))
         }

@@ -1,5 +1,5 @@
-//! Which devices IO has waited for, as the links tell. Only what is slow comes here: an IO that is answered in time touches
-//! nothing of it.
+//! Tracks the devices on which IO is stalled, as reported by the links. IO that completes in time never touches this
+//! state.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -8,22 +8,22 @@ use std::time::Duration;
 use pflex_proto::ids::{DeviceId, VolumeId};
 use tokio::time::Instant;
 
-/// What is not told again for so long is over. A link tells of it several times a second, or after each attempt to connect,
-/// which takes a second at most.
+/// A stall expires if it is not reported again within this time. A link reports several times a second, or after each
+/// connection attempt, which takes at most a second.
 const OVER: Duration = Duration::from_secs(3);
 
-/// IO that waits for a device.
+/// A device on which IO is stalled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waited {
-    /// Which.
+    /// The device that does not respond.
     pub device: DeviceId,
-    /// Since when without a break.
+    /// The start of the uninterrupted stall.
     pub since: Instant,
-    /// Of these volumes.
+    /// The volumes whose IO is stalled.
     pub volumes: Vec<VolumeId>,
 }
 
-/// All that is waited for.
+/// The current IO stalls, by device.
 #[derive(Debug, Default)]
 pub struct Waits(Mutex<BTreeMap<DeviceId, Wait>>);
 
@@ -35,7 +35,7 @@ struct Wait {
 }
 
 impl Waits {
-    /// IO of these volumes waits for a device since then.
+    /// Records that IO of `volumes` has been waiting for `device` from `since` until `now`.
     pub(super) fn note(
         &self,
         device: DeviceId,
@@ -52,7 +52,7 @@ impl Waits {
         wait.volumes.extend(volumes.into_iter().map(|volume| (volume, now)));
     }
 
-    /// What is waited for now.
+    /// Returns the current stalls, and drops expired ones.
     pub fn present(&self, now: Instant) -> Vec<Waited> {
         let mut waits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         waits.retain(|_, wait| !is_over(wait.told, now));

@@ -1,8 +1,8 @@
-//! The limits of a mapping: requests pass one by one, held back where the mapping would do more than it may.
+//! Throttles the requests of a mapping to its IOPS and bandwidth limits.
 //!
-//! What passes when is decided in [`queue`], which knows no clock; here are the lock, the timer and the waiting. A mapping
-//! without limits costs a request one atomic read. Volumes have nothing in common here, so none waits for another; the
-//! connections of a volume get equal shares of what the mapping may do. Bounded by what a connection may have under way.
+//! Scheduling decisions are in [`queue`], which reads no clock; this module adds the lock, the timer and the waiting.
+//! Without limits a request costs one atomic read. Volumes share no state here, so one never delays another; the
+//! connections of a volume get equal shares of its limits. The queue is bounded by each connection's in-flight limit.
 
 pub mod queue;
 
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use self::queue::{Cost, Lane, Queue, QueueNumber};
 
-/// The limits of one mapping, as they are now.
+/// The rate limiter of one mapping.
 #[derive(Debug)]
 pub struct Throttle {
     state: Mutex<State>,
@@ -32,11 +32,11 @@ pub struct Throttle {
 struct State {
     queue: Queue<oneshot::Sender<()>>,
     next_lane: u64,
-    /// A task lets requests pass; there is one while any waits.
+    /// Whether the task that releases queued requests is running. It runs while the queue is not empty.
     pumping: bool,
 }
 
-/// Takes a waiting request out of the queue when nobody waits for it any more.
+/// Removes a request from the queue on drop, in case its future is cancelled.
 struct Place<'a> {
     throttle: &'a Throttle,
     ticket: QueueNumber,
@@ -49,7 +49,7 @@ impl Drop for Place<'_> {
 }
 
 impl Throttle {
-    /// Without limits, until they are set. Its timers run on the present runtime.
+    /// Creates a throttle without limits. Its timers run on the current tokio runtime.
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(State { queue: Queue::default(), next_lane: 1, pumping: false }),
@@ -62,7 +62,7 @@ impl Throttle {
         })
     }
 
-    /// Takes other limits, also for what waits already.
+    /// Changes the limits, also for requests that are already queued.
     pub fn set(&self, limits: Limits) {
         let mut state = self.state();
         if state.queue.limits() != limits {
@@ -73,29 +73,29 @@ impl Throttle {
         }
     }
 
-    /// The limits that hold now.
+    /// Returns the current limits.
     pub fn limits(&self) -> Limits {
         self.state().queue.limits()
     }
 
-    /// Whether any limit holds.
+    /// Whether any limit is set.
     pub fn is_limited(&self) -> bool {
         self.limited.load(Ordering::Acquire)
     }
 
-    /// A lane for one more connection; given back with [`Self::leave`].
+    /// Allocates a fair-queueing lane for a new connection. Release it with [`Self::leave`].
     pub fn lane(&self) -> Lane {
         let mut state = self.state();
         state.next_lane += 1;
         Lane(state.next_lane)
     }
 
-    /// The connection of a lane has ended.
+    /// Releases the lane of a closed connection.
     pub fn leave(&self, lane: Lane) {
         self.state().queue.leave(lane);
     }
 
-    /// Waits until a request may be begun. Cancel-safe: a request that is given up takes nothing from the others.
+    /// Waits until the limits admit a request. Cancel-safe: a cancelled request consumes no budget.
     pub async fn pass(self: &Arc<Self>, lane: Lane, cost: Cost) {
         if !self.is_limited() {
             return;
@@ -116,35 +116,35 @@ impl Throttle {
         };
         let began = Instant::now();
         self.held_back.fetch_add(1, Ordering::Relaxed);
-        // Its sender is dropped only with this place.
+        // The sender is dropped unsent only when `place` is dropped, so this cannot fail.
         let _ = passed.await;
         drop(place);
         self.held_back_us.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// How many requests were held back so far.
+    /// Returns the total number of requests that were delayed.
     pub fn held_back(&self) -> u64 {
         self.held_back.load(Ordering::Relaxed)
     }
 
-    /// And for how long, all together; those that wait now are counted when they pass.
+    /// Returns the total delay of all requests. A queued request is added when it is admitted.
     pub fn held_back_for(&self) -> Duration {
         Duration::from_micros(self.held_back_us.load(Ordering::Relaxed))
     }
 
-    /// How many wait now.
+    /// Returns the number of queued requests.
     pub fn waiting(&self) -> usize {
         self.state().queue.len()
     }
 
-    /// Lets requests pass when their time has come, until none waits.
+    /// Releases queued requests as they become due, until the queue is empty.
     async fn pump(self: Arc<Self>) {
         loop {
             let next = {
                 let mut state = self.state();
                 let now = self.now();
                 while let Some(passed) = state.queue.due(now) {
-                    // Nobody there: then its place is being given up in this moment.
+                    // Fails only if the request is being cancelled concurrently.
                     let _ = passed.send(());
                 }
                 match state.queue.next_at() {
@@ -198,7 +198,7 @@ mod tests {
         let took = passes(&throttle, lane, 3_000).await;
         assert!(took > Duration::from_millis(2_800) && took < Duration::from_millis(3_200), "{took:?}");
 
-        // One that waits for long goes on when the limit is lifted.
+        // A request that faces a long delay proceeds as soon as the limit is lifted.
         throttle.set(Limits { iops: 0, bandwidth: 1 });
         throttle.pass(lane, OPERATION).await;
         let waiting = tokio::spawn({

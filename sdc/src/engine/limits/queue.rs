@@ -1,37 +1,36 @@
-//! Who passes next, and when: the decisions of a [`Throttle`](super::Throttle), with time as an argument.
+//! The scheduling logic of a [`Throttle`](super::Throttle), with time as an argument.
 //!
-//! **When:** each limit is a bucket, kept as the instant at which it has no debt (GCRA). A request passes when neither
-//! limit is in debt, and then adds what it costs. So a request of any size passes, what follows waits for it, and a mapping
-//! that was idle may do [`BURST`] at once. Over any time t no limit lets more pass than t + BURST times its rate, and one
-//! request.
+//! **Rate:** each limit is a token bucket, stored as the instant at which its debt is paid off (GCRA). A request is
+//! admitted when neither bucket is in debt, and is then charged its cost. So a request of any size is admitted and
+//! delays the following ones, and an idle mapping may burst for [`BURST`]. In any interval of length t, a limit admits
+//! no more than its rate times (t + BURST), plus one request.
 //!
-//! **Who:** start-time fair queueing (Goyal et al. 1996). A request of a lane that waits gets the tag at which the lane's
-//! requests before it would end, if the lanes took turns; the lowest tag passes first. So lanes that always have something
-//! waiting get equal shares of the limit's time, whatever the size and number of their requests, and one that was idle is
-//! neither behind nor ahead.
+//! **Order:** start-time fair queueing (Goyal et al. 1996), with one lane per connection. A request is tagged with the
+//! virtual time at which its lane's earlier requests finish; the lowest tag goes first. So backlogged lanes get equal
+//! shares of the limit, whatever the size and number of their requests, and an idle lane gains neither credit nor debt.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use pflex_common::map::Limits;
 
-/// What an idle mapping saves up. Longer than a timer is late, shorter than a person sees.
+/// The burst credit that an idle mapping accumulates: enough to absorb timer delays, too short for a person to notice.
 pub const BURST: Duration = Duration::from_millis(100);
 
-/// What a request takes.
+/// The amounts that a request is charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cost {
-    /// Of the limit of operations.
+    /// Charged against the IOPS limit.
     pub operations: u64,
-    /// Of the limit of bytes.
+    /// Charged against the bandwidth limit.
     pub bytes: u64,
 }
 
-/// One of those that share a limit.
+/// A fair-queueing flow: one of the connections that share a mapping's limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lane(pub u64);
 
-/// A waiting request: its tag, and its number where tags are equal.
+/// The position of a queued request: its start tag, then its arrival number to break ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueueNumber(Duration, u64);
 
@@ -41,12 +40,12 @@ struct Waiting<T> {
     whom: T,
 }
 
-/// One limit.
+/// The token bucket of one limit.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
-    /// A second; 0 for any.
+    /// Units per second; 0 is unlimited.
     rate: u64,
-    /// When it has no debt.
+    /// The instant at which the bucket's debt is paid off.
     free_at: Duration,
 }
 
@@ -66,7 +65,7 @@ impl Bucket {
         self.free_at = from.saturating_add(self.takes(amount));
     }
 
-    /// Another rate; what is owed stays, and is paid at the new rate.
+    /// Changes the rate. Outstanding debt is kept, and paid off at the new rate.
     fn set(&mut self, rate: u64, now: Duration) {
         if rate == self.rate {
             return;
@@ -79,15 +78,15 @@ impl Bucket {
     }
 }
 
-/// The requests of one mapping that are held back.
+/// The token buckets and delayed requests of one mapping.
 #[derive(Debug)]
 pub struct Queue<T> {
     operations: Bucket,
     bytes: Bucket,
     waiting: BTreeMap<QueueNumber, Waiting<T>>,
-    /// Where the next request of a lane begins; none that lie before `clock`, which say nothing.
+    /// The start tag for each lane's next request. A value below `clock` counts as `clock`.
     lanes: HashMap<Lane, Duration>,
-    /// The tag of what passed last.
+    /// Virtual time: the tag of the last admitted request.
     clock: Duration,
     next: u64,
 }
@@ -106,18 +105,18 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Takes other limits.
+    /// Changes the limits.
     pub fn set(&mut self, limits: Limits, now: Duration) {
         self.operations.set(limits.iops, now);
         self.bytes.set(limits.bandwidth, now);
     }
 
-    /// The limits.
+    /// Returns the current limits.
     pub const fn limits(&self) -> Limits {
         Limits { iops: self.operations.rate, bandwidth: self.bytes.rate }
     }
 
-    /// Lets a request pass now, if nothing is owed and nobody waits.
+    /// Admits and charges a request if no bucket is in debt and the queue is empty. Returns whether it was admitted.
     pub fn pass(&mut self, lane: Lane, cost: Cost, now: Duration) -> bool {
         let passes = self.waiting.is_empty() && self.free_at() <= now;
         if passes {
@@ -127,7 +126,7 @@ impl<T> Queue<T> {
         passes
     }
 
-    /// Makes a request wait.
+    /// Queues a request. [`Self::due`] returns `whom` when the request is admitted.
     pub fn wait(&mut self, lane: Lane, cost: Cost, whom: T) -> QueueNumber {
         self.next += 1;
         let ticket = QueueNumber(self.tag(lane, cost), self.next);
@@ -135,7 +134,7 @@ impl<T> Queue<T> {
         ticket
     }
 
-    /// The next one, if it may pass now.
+    /// Admits and returns the next queued request, if the limits allow it at `now`.
     pub fn due(&mut self, now: Duration) -> Option<T> {
         if self.free_at() > now {
             return None;
@@ -146,27 +145,27 @@ impl<T> Queue<T> {
         Some(whom)
     }
 
-    /// When the next one may pass; none if none waits.
+    /// Returns when the next queued request can be admitted, or `None` if the queue is empty.
     pub fn next_at(&self) -> Option<Duration> {
         (!self.waiting.is_empty()).then(|| self.free_at())
     }
 
-    /// Takes a request out, if it still waits.
+    /// Removes a request if it is still queued.
     pub fn cancel(&mut self, ticket: QueueNumber) {
         self.waiting.remove(&ticket);
     }
 
-    /// Forgets a lane.
+    /// Drops the state of a lane.
     pub fn leave(&mut self, lane: Lane) {
         self.lanes.remove(&lane);
     }
 
-    /// How many wait.
+    /// Returns the number of queued requests.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Whether nobody waits.
+    /// Whether no request is queued.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
@@ -180,7 +179,7 @@ impl<T> Queue<T> {
         self.bytes.take(cost.bytes, now);
     }
 
-    /// The tag of one more request of a lane.
+    /// Returns the start tag for a lane's next request, and advances the lane by the request's cost.
     fn tag(&mut self, lane: Lane, cost: Cost) -> Duration {
         let takes = self.operations.takes(cost.operations).max(self.bytes.takes(cost.bytes));
         let next = self.lanes.entry(lane).or_default();
@@ -208,7 +207,7 @@ mod tests {
         Cost { operations: 1, bytes }
     }
 
-    /// Lanes that always have `depth` requests of their own size waiting; what each was given after `passes`.
+    /// Keeps each lane backlogged at its depth and request size. Returns the bytes per lane after `passes` admissions.
     fn shares(queue: &mut Queue<usize>, sizes: &[u64], depths: &[usize], passes: usize) -> Vec<u64> {
         let mut given = vec![0; sizes.len()];
         for (lane, size) in sizes.iter().enumerate() {
@@ -287,7 +286,7 @@ mod tests {
         ) {
             let mut queue = limited(iops, bandwidth);
             let mut now = Duration::from_secs(10);
-            // What passed when.
+            // The time and cost of each admitted request.
             let mut passed: Vec<(Duration, Cost)> = Vec::new();
             let mut costs = Vec::new();
             for (lane, bytes, pause_ms) in script {
@@ -308,7 +307,7 @@ mod tests {
             for (from, (began, _)) in passed.iter().enumerate() {
                 let (mut operations, mut bytes) = (0, 0);
                 for (at, cost) in &passed[from..] {
-                    // Without the last one, which may be of any size.
+                    // The sums exclude the last request, which may be of any size.
                     let time = (*at - *began + BURST).as_secs_f64() + 1e-6;
                     prop_assert!(iops == 0 || operations as f64 <= time * iops as f64 + 1.0);
                     prop_assert!(bandwidth == 0 || bytes as f64 <= time * bandwidth as f64 + 1.0);

@@ -1,10 +1,11 @@
-//! The decisions of one connection: requests and frames in, frames and outcomes out. No I/O; time comes in.
+//! The protocol state machine of one connection to a device: turns requests into frames and frames into outcomes. It
+//! does no I/O, and time is an argument.
 //!
-//! A session is opened for each volume that is used, always with a generation above all earlier ones, so opening one
-//! fences what was sent before on any connection (S9). A newer token renews the session in place; requests wait for that
-//! round trip, because the session key changes with it. Frames leave in the order the sequences were given out. A device
-//! that cannot place the newer token yet (it has not heard the MDM leader that issued it) goes on with the session there is:
-//! that is good until its own token ends, and then the device says so.
+//! Each volume in use has a session. A new session always has a higher generation than all earlier ones, so opening it
+//! fences requests sent earlier on any connection (S9). A newer token renews the session under the same generation;
+//! requests wait for that round trip, because the session key changes. Frames are sent in sequence number order. If the
+//! device cannot accept the newer token yet (it has no time stamp from the MDM leader that issued it), the existing
+//! session stays in use until the device reports that its token has expired.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,12 +32,13 @@ use super::super::routes::Routes;
 use super::{Answer, AttemptError, Operation, Submission};
 use crate::buffers::Output;
 
-/// After a renewal that was refused for now: devices hear a new leader within a few seconds, and a token has 45 left.
+/// Delay before retrying a token renewal that was temporarily refused. Devices reach a new MDM leader within a few
+/// seconds, and the old token is valid for another 45 s.
 const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
-/// What has had no answer for so long is worth a word. Sooner than any resend.
+/// A request without a reply for this long is reported as stalled. Shorter than the request timeout.
 const OVERDUE: Duration = Duration::from_secs(1);
 
-/// A request that was sent.
+/// A request that was sent and awaits its reply.
 #[derive(Debug)]
 struct Sent {
     submission: Submission,
@@ -44,13 +46,13 @@ struct Sent {
     at: Instant,
 }
 
-/// The round trip that opens or renews a session.
+/// An `OpenSession` request in flight, which opens or renews a session.
 #[derive(Debug)]
 struct Opening {
     request_id: u64,
     at: Instant,
     generation: Generation,
-    /// Whether it keeps the generation of an open session, and so fences nothing.
+    /// Whether this is a renewal, which keeps the open session's generation and so fences nothing.
     renews: bool,
     key: TokenKey,
     token_version: u64,
@@ -66,30 +68,30 @@ struct Opened {
     token_version: u64,
 }
 
-/// The session of one volume, from the first request on.
+/// The session state of one volume, created by its first request.
 #[derive(Debug, Default)]
 struct Session {
     opened: Option<Opened>,
     opening: Option<Opening>,
-    /// What waits for the opening.
+    /// Requests that wait for `opening` to complete.
     waiting: Vec<Submission>,
-    /// The device could not take the newer token: not before this instant it is offered again.
+    /// The earliest time to retry a renewal that the device temporarily refused.
     renew_after: Option<Instant>,
 }
 
 impl Session {
-    /// Whether a request need not wait for anything: the session is open with the newest token, or with one that has to do
-    /// for now.
+    /// Whether requests can be sent immediately: the session is open, and either uses the newest token or its renewal
+    /// is postponed.
     fn is_ready(&self, newest_token: u64, now: Instant) -> bool {
         let held_off = self.renew_after.is_some_and(|after| now < after);
         self.opened.as_ref().is_some_and(|opened| opened.token_version == newest_token || held_off)
     }
 }
 
-/// Why the connection cannot go on.
+/// Why the connection must be closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionFault {
-    /// The stream is damaged.
+    /// A frame is corrupt.
     #[error("a damaged frame: {0}")]
     Frame(#[from] FrameError),
     /// A frame that an SDS never sends to a client.
@@ -100,15 +102,15 @@ pub(super) enum ConnectionFault {
     Silent,
 }
 
-/// One connection.
+/// The sessions and outstanding requests of one connection.
 #[derive(Debug)]
 pub(super) struct Core {
     device: DeviceId,
-    /// Whether the device knows trace contexts.
+    /// Whether the negotiated protocol version supports trace contexts.
     takes_traces: bool,
-    /// Whether it says which chunks are zeros.
+    /// Whether the negotiated protocol version supports `ZerosRequest`.
     tells_zeros: bool,
-    /// Whether it says in what snapshots differ.
+    /// Whether the negotiated protocol version supports `ChangesRequest`.
     tells_changes: bool,
     generations: Arc<Generations>,
     request_timeout: Duration,
@@ -116,12 +118,12 @@ pub(super) struct Core {
     sent: HashMap<u64, Sent>,
     sessions: HashMap<VolumeId, Session>,
     scratch: Vec<u8>,
-    /// What is to be sent.
+    /// Encoded frames that have not been written to the socket yet.
     pub(super) output: Output,
 }
 
 impl Core {
-    /// For a connection on which this version of the protocol is spoken.
+    /// Creates the state for a connection that negotiated protocol `version`.
     pub(super) fn new(
         device: DeviceId,
         version: u16,
@@ -143,12 +145,12 @@ impl Core {
         }
     }
 
-    /// Whether nothing is under way.
+    /// Whether no request or session open is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.sent.is_empty() && self.sessions.values().all(|session| session.opening.is_none())
     }
 
-    /// Takes a request.
+    /// Sends a request, or queues it until its volume's session has been opened or renewed.
     pub(super) fn submit(&mut self, submission: Submission, now: Instant) {
         let volume = submission.request.auth.volume();
         let wants_fence = matches!(submission.request.operation, Operation::Fence);
@@ -192,14 +194,15 @@ impl Core {
         self.output.put(&self.scratch);
     }
 
-    /// Gives up the session of a volume and answers what waits for it. The next request opens another.
+    /// Drops a volume's session and fails its queued requests with `error`. The next request opens a new session.
     fn abandon(&mut self, volume: VolumeId, error: &AttemptError) {
         if let Some(session) = self.sessions.remove(&volume) {
             session.waiting.into_iter().for_each(|submission| submission.answer(Err(error.clone())));
         }
     }
 
-    /// A session was not opened. A renewal that cannot be had yet costs nobody anything; else who waits hears of it.
+    /// Handles a refused `OpenSession`. After a temporary refusal of a renewal, queued requests are sent in the old
+    /// session; otherwise they fail.
     fn opening_refused(&mut self, volume: VolumeId, refusal: Refusal, now: Instant) {
         let session = self.sessions.get_mut(&volume).expect("the caller has found it");
         let renews = session.opening.as_ref().is_some_and(|opening| opening.renews);
@@ -216,7 +219,7 @@ impl Core {
 
     /// Sends a request in the open session of its volume.
     fn send(&mut self, submission: Submission, now: Instant) {
-        // Who asked has gone. A write must not be sent now: its fence may stand right behind it.
+        // The caller was cancelled. Its write must not be sent: the fence for it may be queued right behind.
         if submission.outcome.is_closed() {
             return;
         }
@@ -298,10 +301,11 @@ impl Core {
         self.sent.insert(request_id, Sent { submission, session, at: now });
     }
 
-    /// Takes the frames that have arrived whole. How many bytes the next one needs.
+    /// Processes all complete frames in `input`. Returns how many bytes `input` must hold for the next call to
+    /// progress.
     ///
     /// # Errors
-    /// When the connection must be given up.
+    /// If a frame is corrupt or unexpected; the connection must then be closed.
     pub(super) fn receive(&mut self, input: &mut BytesMut, now: Instant) -> Result<usize, ConnectionFault> {
         loop {
             let Some(header) = input.first_chunk::<HEADER_SIZE>() else { return Ok(HEADER_SIZE) };
@@ -361,7 +365,7 @@ impl Core {
             | FrameKind::Replication
             | FrameKind::Lease => return Err(ConnectionFault::Unexpected(header.kind)),
         };
-        // A late answer to a retired request finds nobody: the resend was answered, or will be.
+        // A late reply to a retired request matches no entry and is ignored: the retry gets its own reply.
         if let Some(Sent { submission, session, .. }) = self.sent.remove(&header.request_id) {
             if let Err(AttemptError::Refused(refusal)) = &outcome {
                 self.after_refusal(submission.request.auth.volume(), session, refusal.code);
@@ -380,7 +384,8 @@ impl Core {
         Ok(())
     }
 
-    /// A refusal of the session itself: the next request opens another one, unless that has happened already.
+    /// Marks the session as closed if the refusal invalidates it, unless it was already replaced. The next request
+    /// opens a new one.
     fn after_refusal(&mut self, volume: VolumeId, refused: SessionId, code: RefusalCode) {
         let spoiled = matches!(
             code,
@@ -404,7 +409,7 @@ impl Core {
     }
 
     fn session_opened(&mut self, request_id: u64, message: &SessionOpened, now: Instant) {
-        // One that was given up meanwhile is not in the table; its session stays unused.
+        // An abandoned `OpenSession` is not in the table; the session that it opened stays unused.
         let Some(volume) = self.opening_of(request_id) else { return };
         let session = self.sessions.get_mut(&volume).expect("just found");
         let opening = session.opening.take().expect("just found");
@@ -420,7 +425,7 @@ impl Core {
         session.renew_after = None;
         let waiting = std::mem::take(&mut session.waiting);
         if !opening.renews {
-            // All of them are ordered or discarded now, and the discarded ones may never be answered.
+            // The device has ordered or discarded every earlier request, and may never answer the discarded ones.
             self.retire(volume);
         }
         for submission in waiting {
@@ -428,7 +433,7 @@ impl Core {
         }
     }
 
-    /// Answers everything that was sent for a volume as not known; whoever sent it sends it again with the same id.
+    /// Fails all of a volume's sent requests with an unknown outcome. Callers retry them with the same operation id.
     fn retire(&mut self, volume: VolumeId) {
         let retired = self.sent.extract_if(|_, sent| sent.submission.request.auth.volume() == volume);
         for (_, Sent { submission, .. }) in retired {
@@ -436,12 +441,13 @@ impl Core {
         }
     }
 
-    /// Whose connection it is.
+    /// Returns the device at the other end of the connection.
     pub(super) const fn device(&self) -> DeviceId {
         self.device
     }
 
-    /// Volumes of which something has had no answer for long, and since when.
+    /// Returns the send time of the oldest overdue request and the volumes with overdue requests, or `None` if there
+    /// are none.
     pub(super) fn overdue(&self, now: Instant) -> Option<(Instant, Vec<VolumeId>)> {
         let sent = self.sent.values().map(|sent| (sent.at, sent.submission.request.auth.volume()));
         let opening =
@@ -453,10 +459,10 @@ impl Core {
         Some((times.into_iter().min()?, volumes))
     }
 
-    /// Looks for requests without an answer: their volumes get a newer session, and they are retired (S9).
+    /// Handles request timeouts: retires all sent requests of an affected volume and forces a new session (S9).
     ///
     /// # Errors
-    /// When a session was not opened in time either: the device hangs.
+    /// If opening a session has timed out, which means that the device is hung.
     pub(super) fn tick(&mut self, now: Instant) -> Result<(), ConnectionFault> {
         let late = |at: Instant| now.duration_since(at) >= self.request_timeout;
         if self.sessions.values().filter_map(|session| session.opening.as_ref()).any(|opening| late(opening.at)) {
@@ -468,7 +474,7 @@ impl Core {
         volumes.dedup();
         for volume in volumes {
             self.retire(volume);
-            // Without an open session the next request opens a new one, before anything is sent again.
+            // Makes the next request open a new session, which fences the old requests before any is resent.
             if let Some(session) = self.sessions.get_mut(&volume) {
                 session.opened = None;
             }
@@ -476,7 +482,7 @@ impl Core {
         Ok(())
     }
 
-    /// Answers everything that waits for a device which is not the primary any more.
+    /// Fails all sent and queued requests for PGs whose primary has moved to another device.
     pub(super) fn routes_changed(&mut self, routes: &Routes) {
         let moved = |submission: &Submission| has_moved(submission, self.device, routes);
         let gone: Vec<_> =
@@ -486,7 +492,7 @@ impl Core {
         gone.into_iter().for_each(|submission| submission.answer(Err(AttemptError::Moved)));
     }
 
-    /// Ends the connection: what was sent is lost, what only waited was never sent.
+    /// Fails all requests of a closed connection: sent ones as `Lost`, queued ones as `Unreachable`.
     pub(super) fn end(self, why: &str) {
         for sent in self.sent.into_values() {
             sent.submission.answer(Err(AttemptError::Lost));
@@ -498,7 +504,7 @@ impl Core {
     }
 }
 
-/// Appends a request's frame, of the second kind if it brings a token of its own.
+/// Appends a request's frame with its MAC. Uses the frame kind `with_token` if there is a per-io token.
 fn sealed(
     out: &mut Vec<u8>,
     (bare, with_token): (FrameKind, FrameKind),
@@ -521,10 +527,10 @@ fn sealed(
     }
 }
 
-/// Whether a request waits at `device` for a placement group whose primary is elsewhere by now.
+/// Whether the request's PG is gone from the map or has a primary other than `device`.
 ///
-/// Only a newer epoch counts: a request may name an epoch that this device itself answered with. A group without a primary
-/// has not moved anywhere; the device may come back as its primary.
+/// Only a route with a newer epoch counts: the request may carry an epoch learned from this very device. A PG without a
+/// primary has not moved, because the device may return as its primary.
 pub(super) fn has_moved(submission: &Submission, device: DeviceId, routes: &Routes) -> bool {
     let route = routes.route(submission.request.part.pg);
     route.is_none_or(|route| {

@@ -1,8 +1,8 @@
-//! The link to one device: at most one connection, made when something is to be sent, and the sessions on it.
+//! The link to one device: at most one connection, opened on demand, and the sessions on it.
 //!
-//! One task owns everything ([`task`]); requests come to it through a bounded channel, and each is answered exactly once,
-//! by a reply or by an [`AttemptError`]. The decisions are in [`core`], which does no I/O. The link never sends
-//! anything twice: resending is its caller's choice, who knows what else has changed.
+//! One task owns all state ([`task`]). Requests reach it through a bounded channel, and each completes exactly once,
+//! with a reply or an [`AttemptError`]. The protocol logic is in [`core`], which does no I/O. The link never resends a
+//! request: retries are up to the caller, which knows about route and token changes.
 
 mod core;
 mod task;
@@ -21,10 +21,10 @@ use super::tokens::VolumeAuth;
 use super::waits::Waits;
 use super::{Generations, Patience};
 
-/// Requests that wait for the task: it drains the channel at every wake, so this only bounds a burst.
+/// Capacity of the channel to the link's task. The task drains it at every wake-up, so this only bounds a burst.
 const WAITING_REQUESTS: usize = 1024;
 
-/// What the first frame of every connection says.
+/// The identities sent in `Hello`, the first frame of every connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Greeting {
     /// The cluster.
@@ -37,37 +37,37 @@ pub struct Greeting {
     pub device: DeviceId,
 }
 
-/// What is asked of a device.
+/// The operation that a request asks a device to perform.
 #[derive(Debug)]
 pub enum Operation {
     /// Read the part.
     Read,
-    /// Tell which blocks of the part hold data.
+    /// Report which blocks of the part hold data.
     Allocation,
-    /// Tell in which blocks of the part the volume differs from this snapshot.
+    /// Report which blocks of the part differ between the volume and this snapshot.
     Changes(VolumeId),
-    /// Tell which of so many chunks, from that of the part on, are zeros.
+    /// Report which of this many chunks, starting at the part's chunk, are all zeros.
     Zeros(u32),
     /// Write the part.
     Write(Write),
-    /// Make durable what the placement group acknowledged with this memory (S14); of the part only the group matters.
+    /// Make durable the writes that the PG acknowledged under this volatility id (S14). Only the part's PG is used.
     Flush(VolatilityId),
-    /// Open a newer session, so that nothing sent before runs any more unless it was ordered already (S9).
+    /// Open a newer session, so that no earlier request can execute unless it is already ordered (S9).
     Fence,
 }
 
 /// A write of one part.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// The same on every resend.
+    /// The operation id, which stays the same across retries (S7).
     pub operation: OperationId,
-    /// Every operation of the volume below this is over.
+    /// Every operation of the volume with a lower id is finished.
     pub low_water: OperationId,
-    /// What it does.
+    /// Whether to write data, write zeros or trim.
     pub kind: WriteKind,
-    /// Whether it must be durable everywhere.
+    /// Whether the write must be durable on all in-sync replicas before it is acknowledged.
     pub fua: bool,
-    /// Of the data.
+    /// The checksums of `data`.
     pub checksums: Checksums,
     /// The payload; empty for zeros.
     pub data: Bytes,
@@ -76,36 +76,36 @@ pub struct Write {
 /// A request to a device.
 #[derive(Debug)]
 pub struct Request {
-    /// Volume and token.
+    /// The volume and its access token.
     pub auth: Arc<VolumeAuth>,
-    /// Where; for a fence only the placement group matters.
+    /// The PG, chunk and byte range. A fence uses only the PG.
     pub part: Part,
-    /// The configuration the caller believes in.
+    /// The PG's epoch as the caller knows it.
     pub epoch: Epoch,
-    /// What.
+    /// The operation to perform.
     pub operation: Operation,
-    /// In per-io mode the token for this operation alone (S21).
+    /// In per-io mode, the single-use token for this attempt (S21).
     pub own_token: Option<Vec<u8>>,
 }
 
-/// A request was done.
+/// The result of a successful request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// What a read found; no data for a hole.
+    /// The data read and its checksums, or `None` for a hole.
     Read(Option<(Checksums, Bytes)>),
     /// Which blocks hold data.
     Allocation(AllocationReply),
-    /// Chunks that are zeros; none if the device is too old to say.
+    /// The chunks that are all zeros; empty if the server's protocol version lacks the query.
     Zeros(ZerosReply),
-    /// The write is in place, in this memory if the pool is a writeback one.
+    /// The write was acknowledged, under this volatility id in a writeback pool.
     Written(VolatilityId),
-    /// What was acknowledged with this memory is durable.
+    /// The writes acknowledged under this volatility id are durable.
     Flushed(VolatilityId),
-    /// The fence is up.
+    /// The fence is in effect.
     Done,
 }
 
-/// A request was not done, or it is not known.
+/// Why a request failed, or why its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttemptError {
     /// Nothing was sent: there is no connection.
@@ -114,28 +114,28 @@ pub enum AttemptError {
     /// The connection broke after sending.
     #[error("the connection was lost")]
     Lost,
-    /// A newer session was opened after no answer came in time.
+    /// The request timed out, or a newer session superseded the one that it was sent in.
     #[error("no answer in time")]
     Retired,
-    /// The placement group has another primary by now.
+    /// The placement group's primary has changed.
     #[error("the primary moved")]
     Moved,
-    /// No token to open a session with.
+    /// The volume has no token with which to open a session.
     #[error("there is no token")]
     NoToken,
-    /// None for the operation, in per-io mode.
+    /// In per-io mode, no token could be obtained for the operation.
     #[error("no token for the operation: {0}")]
     NoOperationToken(String),
-    /// The device said no.
+    /// The device refused the request.
     #[error("refused: {}", .0.why)]
     Refused(Refusal),
-    /// The answer does not fit the request.
+    /// The reply does not match the request.
     #[error("a reply that does not fit: {0}")]
     BadReply(&'static str),
 }
 
 impl AttemptError {
-    /// Whether the request may run after all, now or later.
+    /// Whether the request may have executed, or may still execute, despite the error.
     pub fn may_have_run(&self) -> bool {
         match self {
             Self::Lost | Self::Retired | Self::Moved | Self::BadReply(_) => true,
@@ -145,25 +145,25 @@ impl AttemptError {
     }
 }
 
-/// A request and where its outcome goes.
+/// A request and the channel for its outcome.
 #[derive(Debug)]
 struct Submission {
     request: Request,
-    /// The span of the attempt.
+    /// The trace context of this attempt.
     trace: Option<Context>,
     outcome: oneshot::Sender<Result<Answer, AttemptError>>,
 }
 
 impl Submission {
     fn answer(self, outcome: Result<Answer, AttemptError>) {
-        // Who asked may have gone; a write it left behind is fenced by its guard.
+        // The caller may have been cancelled; `PartOfWrite` then fences the abandoned write when it is dropped.
         let _ = self.outcome.send(outcome);
     }
 }
 
 pub(super) use task::probe;
 
-/// A handle on the link; the link ends with its last handle.
+/// A handle to the link to one device. The link's task ends when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct Link {
     device: DeviceId,
@@ -187,7 +187,7 @@ impl Link {
     /// Sends a request and waits for its outcome.
     ///
     /// # Errors
-    /// See [`AttemptError`]; always within the patience of the engine. Dropping the future abandons the wait only.
+    /// See [`AttemptError`]; the engine's timeouts bound the wait. Dropping the future does not cancel a sent request.
     pub async fn send(&self, request: Request) -> Result<Answer, AttemptError> {
         let span = Context::current().map(|request| Started::within(request, Kind::Client));
         let pg = request.part.pg;
@@ -204,7 +204,7 @@ impl Link {
         let (outcome, answered) = oneshot::channel();
         let gone = || AttemptError::Unreachable("the link has ended".to_owned());
         self.submissions.send(Submission { request, trace, outcome }).await.map_err(|_closed| gone())?;
-        // A task that ends drops what it holds: then nobody knows whether it was sent.
+        // If the task ends, it drops its submissions, and it is unknown whether this one was sent.
         answered.await.unwrap_or(Err(AttemptError::Lost))
     }
 }

@@ -1,4 +1,4 @@
-//! The task of a link: connects when there is something to send, and moves bytes between the socket and the core.
+//! The task of a link: connects on demand, and moves bytes between the socket and the protocol state machine.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -27,15 +27,15 @@ use super::core::{ConnectionFault, Core, has_moved};
 use super::{AttemptError, Greeting, Submission};
 use crate::buffers::poll_fill;
 
-/// How often unanswered requests are looked for.
+/// Interval between checks for request timeouts.
 const TICK: Duration = Duration::from_millis(250);
-/// The least time between two attempts to connect: those who wait try again by themselves.
+/// Minimum delay between connection attempts. The callers of failed requests retry on their own.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
-/// The most requests taken from the channel before the socket gets its turn.
+/// Maximum number of requests taken from the channel before the socket is polled again.
 const BATCH: usize = 256;
-/// The longest body of an answer to the greeting.
+/// Maximum body size of the reply to `Hello`.
 const MAX_GREETING_BODY: u32 = 64 << 10;
-/// The payload of a probe's greeting. It is above the size of a jumbo frame, so that full-size packets are sent.
+/// Payload size of a probe's `Hello`. Larger than a jumbo frame, so that full-size packets are sent.
 const PROBE_PADDING: u32 = 16 << 10;
 
 /// Runs until all handles are dropped.
@@ -84,11 +84,11 @@ pub(super) async fn run(
     }
 }
 
-/// Whether a device answers a connection of its own: whatever it says, it is reached. A second, padded greeting finds a
-/// path that passes small packets and drops large ones.
+/// Checks that a device answers a new connection; even a refusal proves reachability. A second, padded `Hello` detects
+/// a path that passes small packets but drops large ones.
 ///
 /// # Errors
-/// Why it does not.
+/// Describes why the device is unreachable.
 pub(in crate::engine) async fn probe(greeting: Greeting, patience: Patience, routes: &Routes) -> Result<(), String> {
     probe_with(0, patience.connect_timeout, greeting, routes).await?;
     probe_with(PROBE_PADDING, 2 * patience.connect_timeout, greeting, routes).await
@@ -103,7 +103,7 @@ async fn probe_with(padding: u32, timeout: Duration, greeting: Greeting, routes:
     }
 }
 
-/// Why there is no connection.
+/// Why a connection attempt failed.
 #[derive(Debug, thiserror::Error)]
 enum ConnectError {
     #[error("{0}")]
@@ -122,7 +122,7 @@ enum ConnectError {
     Timeout(Duration),
 }
 
-/// Connects and exchanges greetings, with `padding` bytes of payload; returns also the version to speak.
+/// Connects and exchanges `Hello`, with `padding` bytes of payload. Returns the stream and the negotiated version.
 async fn connect(greeting: Greeting, routes: &Routes, padding: u32) -> Result<(DataStream, u16), ConnectError> {
     let (server, address) = routes.address(greeting.device).ok_or(ConnectError::NoAddress(greeting.device))?;
     let mut stream = dial_data(&address, server).await?;
@@ -136,7 +136,7 @@ async fn connect(greeting: Greeting, routes: &Routes, padding: u32) -> Result<(D
     stream.flush().await?;
 
     let (mut header, mut body) = read_greeting_frame(&mut stream, padding).await?;
-    // A server echoes a padded greeting before it answers. Release 0.3.0 only answers.
+    // A server echoes a padded `Hello` before it replies. Release 0.3.0 only replies.
     if padding > 0 && header.kind == FrameKind::Hello {
         (header, body) = read_greeting_frame(&mut stream, 0).await?;
     }
@@ -164,8 +164,8 @@ async fn read_greeting_frame(
     Ok((header, body))
 }
 
-/// Waits for `connecting`; meanwhile requests gather, and those leave whose primary has moved: a dead device must not hold
-/// up what another one can serve by now.
+/// Awaits `connecting` while queueing new requests in `parked`. Fails the requests whose primary has moved, so that a
+/// dead device does not delay IO that another device can serve.
 async fn park_while<T>(
     connecting: impl Future<Output = T>,
     submissions: &mut mpsc::Receiver<Submission>,
@@ -182,7 +182,7 @@ async fn park_while<T>(
             Ok(()) = changes.changed() => {
                 for submission in std::mem::take(parked) {
                     if has_moved(&submission, greeting.device, routes) {
-                        // Nothing was sent.
+                        // Not `Moved`: the request was never sent, so it cannot have executed.
                         submission.answer(Err(AttemptError::Unreachable("the primary moved".to_owned())));
                     } else {
                         parked.push_back(submission);
@@ -195,7 +195,7 @@ async fn park_while<T>(
 
 /// How a connection ended.
 enum Ended {
-    /// Nobody holds the link any more.
+    /// All handles to the link were dropped.
     Unused,
     Socket(io::Error),
     Fault(ConnectionFault),
@@ -207,7 +207,7 @@ impl From<io::Error> for Ended {
     }
 }
 
-/// A connection with its core, its clock and its view of the routes.
+/// An established connection: its socket, protocol state, timeout timer and subscription to route changes.
 struct Connection<'a> {
     stream: DataStream,
     core: Core,
@@ -227,7 +227,8 @@ impl<'a> Connection<'a> {
         Self { stream, core, input: BytesMut::new(), needed: HEADER_SIZE, ticks, waits, routes, changes }
     }
 
-    /// Reads once, takes what waits in the channel, and sends everything at once; again while anything moves.
+    /// Reads once, takes a batch of requests from the channel and writes all output together. Repeats while there is
+    /// progress.
     fn poll(&mut self, context: &mut Context<'_>, submissions: &mut mpsc::Receiver<Submission>) -> Poll<Ended> {
         match self.poll_inner(context, submissions) {
             Ok(pending) => pending,
@@ -268,7 +269,7 @@ impl<'a> Connection<'a> {
                         self.core.submit(submission, now);
                         progress = true;
                     }
-                    // Those who wait for an answer do not hold the link; their answers still count.
+                    // All handles are dropped, but replies in flight are still delivered before the task ends.
                     Poll::Ready(None) if self.core.is_idle() => return Ok(Poll::Ready(Ended::Unused)),
                     Poll::Ready(None) | Poll::Pending => break,
                 }
@@ -276,7 +277,7 @@ impl<'a> Connection<'a> {
             let waiting = self.core.output.len();
             let _ = self.core.output.poll_send(Pin::new(&mut self.stream), context)?;
             progress |= self.core.output.len() < waiting;
-            // TLS holds what its socket did not take.
+            // TLS buffers the bytes that the socket did not accept.
             let _ = Pin::new(&mut self.stream).poll_flush(context)?;
             if !progress {
                 return Ok(Poll::Pending);

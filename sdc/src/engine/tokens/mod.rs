@@ -1,9 +1,9 @@
-//! Tokens of all mapped volumes: held here, renewed ahead of their expiry, used by the links.
+//! Holds the access tokens of all mapped volumes for the links, and renews them before they expire.
 //!
-//! In lease mode a token is good for any IO until it expires, so authorisation is off the path of an IO: as long as
-//! the MDM answers once in 45 s, no IO waits for it (S21). This side keeps no clock for expiry: the SDS decides, and its
-//! refusal asks for another token. When what is asked for is decided in [`schedule`]. In per-io mode this token opens sessions
-//! only, and each operation asks for one of its own ([`super::operation_tokens`]).
+//! In lease mode a token covers any IO until it expires, so authorisation is off the IO path: IO never waits as long as
+//! the MDM answers once in 45 s (S21). The client does not track expiry: the SDS decides, and its refusal triggers a
+//! renewal. Renewal times are decided in [`schedule`]. In per-io mode the volume's token only opens sessions, and each
+//! operation requests its own token ([`super::operation_tokens`]).
 
 mod schedule;
 
@@ -22,23 +22,23 @@ use tracing::{debug, info, warn};
 use self::schedule::Schedule;
 use super::operation_tokens::{Plan, PlanDesk, Planned};
 
-/// The least time between two requests for tokens, whatever asks for them.
+/// Minimum interval between token requests to the MDM, whatever triggers them.
 const LEAST_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest pause after failures: well below the 45 s that a token still lives.
+/// Maximum backoff after failed requests: well below the 45 s for which a token remains valid.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
 /// A token as the MDM issued it.
 #[derive(Clone, Debug)]
 pub struct HeldToken {
-    /// Rises with each token of this process, so that two can be told apart.
+    /// Increases with each new token of the volume, so that two tokens can be compared by age.
     pub version: u64,
     /// Token and signature.
     pub signed: Vec<u8>,
-    /// What session keys are derived from.
+    /// The key from which session keys are derived.
     pub key: TokenKey,
 }
 
-/// The present token of one volume.
+/// Holds the current token of one volume.
 #[derive(Debug)]
 pub struct VolumeAuth {
     volume: VolumeId,
@@ -48,7 +48,7 @@ pub struct VolumeAuth {
     plans: Arc<PlanDesk>,
 }
 
-/// Volumes whose tokens were refused since the keeper last looked. At most all mapped ones.
+/// Volumes whose token was refused or missing since [`TokenKeeper`] last checked. Bounded by the mapped volumes.
 #[derive(Debug, Default)]
 pub struct Wanted {
     volumes: Mutex<HashSet<VolumeId>>,
@@ -68,43 +68,44 @@ impl Wanted {
 }
 
 impl VolumeAuth {
-    /// No token yet. `wanted` is told when one is missing or was refused; tokens of single operations come from `plans`.
+    /// Creates the holder without a token. A missing or refused token is reported to `wanted`; per-io tokens come from
+    /// `plans`.
     pub fn new(volume: VolumeId, wanted: Arc<Wanted>, plans: Arc<PlanDesk>) -> Arc<Self> {
         Arc::new(Self { volume, held: RwLock::default(), versions: watch::Sender::new(0), wanted, plans })
     }
 
-    /// Whose token it is.
+    /// Returns the volume that the token is for.
     pub const fn volume(&self) -> VolumeId {
         self.volume
     }
 
-    /// A token of one operation, for per-io mode (S21).
+    /// Requests a token for one operation, in per-io mode (S21).
     ///
     /// # Errors
-    /// Why there is none.
+    /// The reason why no token was issued.
     pub async fn planned(&self, plan: Plan) -> Planned {
         self.plans.token(plan).await
     }
 
-    /// The present token.
+    /// Returns the current token, or `None` before the first one arrives.
     pub fn token(&self) -> Option<Arc<HeldToken>> {
         self.held.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The version of the present token; 0 without one.
+    /// Returns the version of the current token, or 0 if there is none.
     pub fn version(&self) -> u64 {
         *self.versions.borrow()
     }
 
-    /// Takes a newer token.
+    /// Replaces the current token with a newly issued one.
     pub fn put(&self, signed: Vec<u8>, key: TokenKey) {
         let version = self.version() + 1;
         *self.held.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(HeldToken { version, signed, key }));
         self.versions.send_replace(version);
     }
 
-    /// Says that the token of this version (0: none) does not do, and returns where a newer one will show, or has shown
-    /// if it is there by now.
+    /// Requests a replacement for the token of version `refused` (0: there was no token). The returned receiver signals
+    /// a newer token, immediately if there already is one.
     pub fn want_newer(&self, refused: u64) -> watch::Receiver<u64> {
         let mut versions = self.versions.subscribe();
         if *versions.borrow_and_update() > refused {
@@ -119,20 +120,20 @@ impl VolumeAuth {
 /// A token fresh from the MDM.
 #[derive(Debug)]
 pub struct Issued {
-    /// For which volume.
+    /// The volume that the token is for.
     pub volume: VolumeId,
     /// Token and signature.
     pub signed: Vec<u8>,
-    /// Its key.
+    /// The key from which session keys are derived.
     pub key: TokenKey,
 }
 
 /// Where tokens come from: the MDM leader, or a test.
 pub trait TokenSource: Send + Sync + 'static {
-    /// Asks for tokens of all `volumes` at once. A volume that is refused is missing in the answer.
+    /// Requests tokens for all `volumes` in one call. The result omits volumes that are refused.
     fn issue(&self, volumes: &[VolumeId]) -> impl Future<Output = anyhow::Result<Vec<Issued>>> + Send;
 
-    /// Asks for tokens of single operations; the answers are in the order of `plans`.
+    /// Requests per-io tokens. The results are in the order of `plans`.
     fn issue_for(&self, plans: &[Plan]) -> impl Future<Output = anyhow::Result<Vec<Planned>>> + Send;
 }
 
@@ -151,7 +152,7 @@ struct Held {
 }
 
 impl TokenKeeper {
-    /// The place of a volume's token; a first token is asked for at once.
+    /// Returns the token holder of a volume. The first call creates it and triggers a token request.
     pub fn auth(&self, volume: VolumeId) -> Arc<VolumeAuth> {
         let mut held = self.held();
         let Held { auths, schedule } = &mut *held;
@@ -163,7 +164,7 @@ impl TokenKeeper {
         Arc::clone(auth)
     }
 
-    /// Uses a token that an earlier life of this process got, until there is a newer one.
+    /// Installs a token that the SDC obtained before it restarted, for use until a newer one is issued.
     pub fn resume(&self, token: Issued) {
         self.auth(token.volume).put(token.signed, token.key);
     }
@@ -175,7 +176,7 @@ impl TokenKeeper {
         held.schedule.remove(volume);
     }
 
-    /// Renews until `shutdown`.
+    /// Renews tokens and serves requests for per-io tokens until `shutdown` is cancelled.
     pub async fn run(&self, source: impl TokenSource, shutdown: CancellationToken) {
         let work = async {
             let mut failures = 0_u32;
@@ -218,7 +219,7 @@ impl TokenKeeper {
         }
     }
 
-    /// Until something is due, and not before that instant.
+    /// Sleeps until `not_before`, and then until a renewal is due or requested.
     async fn wait(&self, not_before: Instant) {
         tokio::time::sleep_until(not_before).await;
         let due = self.held().schedule.next_due();
@@ -269,7 +270,7 @@ mod tests {
 
     use super::*;
 
-    /// Fails a number of times, then issues.
+    /// A token source whose first `failures` requests fail.
     struct Source {
         failures: AtomicU32,
         asked: Arc<AtomicU32>,
@@ -304,7 +305,8 @@ mod tests {
         versions.wait_for(|version| *version == 2).await.unwrap();
         let age = start.elapsed();
         assert!(age > Duration::from_secs(12) && age < Duration::from_secs(23), "{age:?}");
-        // A token that was good for a while; one that is refused at once is replaced after a pause (`schedule`).
+        // Let the token age: one that is refused right after it was issued is replaced only after a backoff
+        // (`schedule`).
         tokio::time::sleep(Duration::from_secs(11)).await;
         let age = start.elapsed();
         let _newer = auth.want_newer(2);
@@ -334,7 +336,7 @@ mod tests {
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { running.run(source, stop).await });
         good.want_newer(0).changed().await.unwrap();
-        // Every token of the one volume is refused as soon as it is there, by many IOs.
+        // Ten concurrent IOs report each token of `bad` as refused as soon as it arrives.
         let end = Instant::now() + Duration::from_secs(8);
         while Instant::now() < end {
             let refused = bad.version();

@@ -1,10 +1,10 @@
-//! When which token is asked for: the decisions of the keeper, with time and randomness as arguments.
+//! Decides when each volume's token is renewed. Time and randomness are arguments.
 //!
-//! Tokens of volumes that are well are renewed together, 15 s after they were issued. A token that an SDS refuses is
-//! replaced at once and alone; one that is refused soon after it was issued is replaced after a pause that doubles, because
-//! then the token is not what is wrong (a server whose clock of log time is ahead, a key it cannot fetch), and another one
-//! each 100 ms would only fill the MDM's log. A volume that the MDM gives no token for is asked for again at the same pace.
-//! No volume's trouble moves the times of another.
+//! Tokens of healthy volumes are renewed together, 15 s after they were issued. A token that an SDS refuses is replaced
+//! immediately, without renewing the others. If it is refused soon after it was issued, it is replaced with exponential
+//! backoff: the cause is then probably the server (its log time is ahead, or it cannot fetch a key), and a new token
+//! every 100 ms would only fill the Raft log. The same backoff applies if the MDM issues no token for a volume. One
+//! volume's failures do not affect the schedule of the others.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,59 +12,60 @@ use std::time::Duration;
 use pflex_proto::ids::VolumeId;
 use tokio::time::Instant;
 
-/// Tokens are renewed at this age, give or take [`JITTER`]; they live 60 s.
+/// Tokens are renewed at this age, plus or minus [`JITTER`]. They are valid for 60 s.
 pub(super) const RENEW_AFTER: Duration = Duration::from_secs(15);
-/// Keeps the clients of a cluster from asking all at once.
+/// Keeps the clients of a cluster from all renewing at once.
 const JITTER: Duration = Duration::from_secs(2);
-/// Volumes that are due this soon are asked for with those that are due: their schedules join again.
+/// Volumes that are due within this time join the current request, which realigns their schedules.
 const COALESCED: Duration = Duration::from_secs(5);
-/// The pause before a token that was refused soon is replaced; doubles.
+/// Initial backoff before replacing a token that was refused soon after it was issued. Doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// The longest: an IO that waits for the end of a trouble elsewhere notices it this late.
+/// Maximum backoff. Bounds how long IO keeps waiting after the cause of the refusals is gone.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// A token that nobody refused for this long was a good one: the next refusal is answered at once.
+/// A token that is refused at this age or later is replaced immediately, and the backoff is reset.
 const GOOD_AFTER: Duration = Duration::from_secs(10);
-/// Volumes in one request: the MDM takes 16,384 in a command, and nobody shall wait for so many.
+/// Maximum volumes per request. The MDM accepts 16,384 per command, but such a batch would take too long.
 pub(super) const MOST_ASKED: usize = 1024;
 
-/// One volume.
+/// The renewal state of one volume.
 #[derive(Debug)]
 struct Entry {
     due: Instant,
-    /// The last pause; zero while all is well.
+    /// The last backoff; zero while the volume is healthy.
     pause: Duration,
-    /// When the present token was issued; none if there is none, or the MDM gave none when it was last asked.
+    /// When the current token was issued. `None` before the first token, or if the last request yielded none.
     issued: Option<Instant>,
-    /// The refusal of the present token has been taken into account.
+    /// Whether a replacement is already scheduled because the token was refused or is missing.
     wanted: bool,
 }
 
 impl Entry {
-    /// The next pause: between a half and the whole of the doubled one before, as `random` (0 to 1) says.
+    /// Doubles the backoff, and returns between 50 % and 100 % of it according to `random` (0 to 1).
     fn back_off(&mut self, random: f64) -> Duration {
         self.pause = (self.pause * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
         self.pause.mul_f64(0.5 + random / 2.0)
     }
 }
 
-/// All volumes.
+/// The token renewal schedule of all mapped volumes.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     entries: HashMap<VolumeId, Entry>,
 }
 
 impl Schedule {
-    /// A volume without a token: it is due.
+    /// Adds a volume without a token, due immediately.
     pub(super) fn add(&mut self, volume: VolumeId, now: Instant) {
         self.entries.entry(volume).or_insert(Entry { due: now, pause: Duration::ZERO, issued: None, wanted: true });
     }
 
-    /// A volume that is no longer mapped.
+    /// Removes an unmapped volume.
     pub(super) fn remove(&mut self, volume: VolumeId) {
         self.entries.remove(&volume);
     }
 
-    /// The present token was refused. Said by every IO that met it; only the first counts.
+    /// Schedules the replacement of a refused token. Every affected IO reports the refusal; only the first report
+    /// counts.
     pub(super) fn want(&mut self, volume: VolumeId, now: Instant, random: f64) {
         let Some(entry) = self.entries.get_mut(&volume).filter(|entry| !entry.wanted) else { return };
         entry.wanted = true;
@@ -76,13 +77,13 @@ impl Schedule {
         }
     }
 
-    /// When somebody must be asked for something; none without volumes.
+    /// Returns when the next renewal is due, or `None` if there are no volumes.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.entries.values().map(|entry| entry.due).min()
     }
 
-    /// Whom to ask for now: nobody, or all that are due and those that soon are, the longest overdue first. Volumes in
-    /// trouble are asked for when they are due, not with others.
+    /// Returns the volumes to renew at `now`, most overdue first. If any volume is due, healthy volumes that are due
+    /// soon are included; volumes in backoff are never renewed early.
     pub(super) fn due(&self, now: Instant) -> Vec<VolumeId> {
         if self.next_due().is_none_or(|due| due > now) {
             return Vec::new();
@@ -95,7 +96,7 @@ impl Schedule {
         due.into_iter().map(|(_, volume)| volume).collect()
     }
 
-    /// A token was issued. `random` is the same for all of one request, so that they stay together.
+    /// Records a newly issued token. `random` is the same for a whole batch, so that its volumes stay aligned.
     pub(super) fn issued(&mut self, volume: VolumeId, now: Instant, random: f64) {
         if let Some(entry) = self.entries.get_mut(&volume) {
             if entry.issued.is_none() {
@@ -106,7 +107,7 @@ impl Schedule {
         }
     }
 
-    /// The MDM gave none for this volume.
+    /// Records that the MDM issued no token for the volume, and schedules a retry with backoff.
     pub(super) fn missing(&mut self, volume: VolumeId, now: Instant, random: f64) {
         if let Some(entry) = self.entries.get_mut(&volume) {
             (entry.issued, entry.wanted) = (None, true);
@@ -123,7 +124,7 @@ mod tests {
     const BAD: VolumeId = VolumeId(2);
     const RANDOM: f64 = 0.5;
 
-    /// Both volumes have a token, issued at the instant that is returned.
+    /// Returns a schedule with two volumes, and the instant at which both got their tokens.
     fn two() -> (Schedule, Instant) {
         let (mut schedule, start) = (Schedule::default(), Instant::now());
         schedule.add(GOOD, start);
@@ -174,7 +175,7 @@ mod tests {
         }
         assert!(asked < 60, "{asked} requests in two minutes; each 100 ms it would be 1,200");
         assert!(longest <= LONGEST_PAUSE);
-        // Once its tokens are good for a while, a refusal is answered at once again.
+        // Once a token has lasted `GOOD_AFTER`, a refusal triggers an immediate renewal again.
         let (issued, later) = (schedule.entries[&BAD].issued.unwrap(), GOOD_AFTER);
         schedule.want(BAD, issued + later, RANDOM);
         assert_eq!(schedule.entries[&BAD].due, issued + later);

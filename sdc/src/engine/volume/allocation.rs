@@ -1,8 +1,8 @@
-//! Which parts of a volume hold data, as the primaries know it.
+//! Block status: asks the primaries which parts of a volume hold data.
 //!
-//! The question goes to a primary like a read of the same range, so what it calls a hole was one with every change that was
-//! answered before. A chunk whose answer does not come is told as data: that is always right. All questions of a request
-//! share one deadline, as the parts of a read do, however many of them wait.
+//! A primary treats the query like a read of the same range, so a reported hole reflects every write acknowledged
+//! before. A chunk whose query fails or times out is reported as data, which is always safe. All queries of a request
+//! share one deadline, as the parts of a read do.
 
 use futures::{StreamExt, pin_mut, stream};
 use pflex_proto::data::AllocationReply;
@@ -15,12 +15,12 @@ use super::super::plan::Part;
 use super::{Asking, Volume};
 use crate::block::{ByteRange, Extent, ExtentState, Extents, IoError};
 
-/// Chunks that are asked for at the same time.
+/// Maximum chunk queries in flight per request.
 pub(super) const QUESTIONS_AT_ONCE: usize = 32;
-/// Chunks that one request covers at most: 1 GiB. The rest is asked for by the next one.
+/// Maximum chunks that one request covers (1 GiB). The client gets the rest with further requests.
 pub(super) const MOST_CHUNKS: usize = 1024;
 
-/// The extents of a range from its start: `most` at most, and perhaps not all of it.
+/// Returns up to `most` extents from the start of `range`. They may not cover the whole range.
 pub(super) async fn extents(volume: &Volume, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
     let parts = volume.spec().layout.parts(range).take(MOST_CHUNKS);
     let length: u64 = parts.clone().map(|part| u64::from(part.length)).sum();
@@ -49,7 +49,7 @@ pub(super) async fn extents(volume: &Volume, range: ByteRange, most: usize) -> R
     Ok(extents.into_list())
 }
 
-/// What the primary says of one part; nothing when it cannot be known.
+/// Queries the primary for the allocation of one part. The reply is `None` if the query fails.
 async fn ask(volume: &Volume, part: Part, deadline: Instant) -> Result<(Part, Option<AllocationReply>), IoError> {
     let allowed = deadline.saturating_duration_since(Instant::now());
     match volume.attempt(part, allowed, &mut Asking).await {
@@ -65,7 +65,7 @@ async fn ask(volume: &Volume, part: Part, deadline: Instant) -> Result<(Part, Op
     }
 }
 
-/// Adds the blocks of a part, the first and last cut to what was asked for.
+/// Appends the extents of a part, clipping the first and last block to the part. Without a reply, the part is all data.
 pub(super) fn add(extents: &mut Extents, part: Part, reply: Option<&AllocationReply>) {
     let end = part.offset + part.length;
     let Some(reply) = reply else { return extents.push(ExtentState::Data, part.length.into()) };

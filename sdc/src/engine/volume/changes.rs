@@ -1,6 +1,7 @@
-//! In what a volume differs from a snapshot, as the primaries know it from their layers. No data is read.
+//! Changed-block tracking: asks the primaries which blocks differ between a volume and a snapshot. No data is read.
 //!
-//! A block differs if the two take it from different layers, so one that was written with the same bytes again differs too.
+//! A block differs if the two read it from different layers, so a block rewritten with the same bytes also counts as
+//! changed.
 
 use futures::{StreamExt, TryStreamExt, pin_mut, stream};
 use pflex_proto::data::AllocationReply;
@@ -13,11 +14,11 @@ use super::{Attempts, Target, Volume};
 use crate::block::{ByteRange, Extent, Extents, IoError};
 
 impl Volume {
-    /// The extents of a range from its start, `most` at most and perhaps not all of it. Those that are called data differ
-    /// from the frozen volume `since`; those that are called holes are the same.
+    /// Returns up to `most` extents from the start of `range`; they may not cover all of it. `Data` extents differ from
+    /// the read-only snapshot `since`, and `Hole` extents are unchanged.
     ///
     /// # Errors
-    /// When `since` is no snapshot of the same tree, or a primary does not answer in time.
+    /// If `since` is not a snapshot in the same tree, or a primary does not answer in time.
     pub async fn changes(&self, since: VolumeId, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
         let parts = self.spec().layout.parts(range).take(MOST_CHUNKS);
         let answers = stream::iter(parts.map(|part| self.changes_of(since, part))).buffered(QUESTIONS_AT_ONCE);
@@ -41,7 +42,7 @@ impl Volume {
     }
 }
 
-/// Like a read, it may be sent any number of times.
+/// The attempts of a changed-block query against this snapshot. The query is idempotent.
 struct Comparing(VolumeId);
 
 impl Attempts for Comparing {

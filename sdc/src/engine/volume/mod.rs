@@ -1,11 +1,12 @@
 //! A volume of the cluster as a block device.
 //!
-//! Reads and writes go part by part through the same loop ([`Volume::attempt`]): find the primary, send, judge, wait, again.
-//! A write also has a place in the ledger; see [`write`]. Where there is data is asked chunk by chunk; see [`allocation`].
+//! Each part of a read or write goes through the same retry loop ([`Volume::attempt`]): find the primary, send,
+//! classify the error, back off, retry. A write also locks its range in the ledger; see [`write`]. Block status is
+//! queried chunk by chunk; see [`allocation`].
 //!
-//! Atomic is what lies inside one 4 KiB block: the primary changes a block at once, also for other clients. A write over a
-//! block border, and so over a chunk border, is several changes; writes of this process that overlap wait for one another
-//! as wholes, while another client may see one part of it before the other, as on any disk.
+//! The unit of atomicity is a 4 KiB block: the primary updates a block atomically, as seen by all clients. A write that
+//! spans blocks or chunks is not atomic. Overlapping writes of this process are serialised as a whole, but another
+//! client may see one part before another, as on any disk.
 
 mod allocation;
 mod changes;
@@ -40,66 +41,66 @@ use super::tokens::VolumeAuth;
 use super::verdict::{Verdict, judge};
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, Piece, ZeroOptions};
 
-/// Parts of one request that are under way at the same time: all parts of the largest read or write (33), while a TRIM
-/// of 4 GiB does not flood the cluster with 4,096 requests.
+/// Maximum parts of one request in flight. Covers the largest read or write (33 parts), but keeps a 4 GiB TRIM from
+/// flooding the cluster with 4,096 requests.
 const PARTS_AT_ONCE: usize = 33;
 
-/// How long an SDS may be behind the map of this client: liveness is lost after 3 s without the leader.
+/// How long an SDS's map may lag this client's: after 3 s without the MDM leader an SDS is declared down.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// A part that has been retried for this long is reported to the MDM. The cause is recorded from half of it on.
+/// A part that has been retried for this long is reported to the MDM. Its failures are recorded from half this time on.
 const LONG_WAIT: Duration = Duration::from_secs(4);
-/// The cause of a wait for a placement group without a primary.
+/// The reason reported while IO waits for a placement group that has no primary.
 const NO_PRIMARY: &str = "no copy of its placement group is alive";
 
-/// What the map says of a volume and its mapping to this client.
+/// The properties of a mapped volume, from the cluster map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeSpec {
-    /// Its id.
+    /// The volume's id.
     pub id: VolumeId,
-    /// Its name, which is the name of the export.
+    /// The volume's name, which is also the export name.
     pub name: String,
-    /// Where its chunks are.
+    /// How the volume's chunks map to placement groups.
     pub layout: Layout,
-    /// Its pool acknowledges what is in memory (S14).
+    /// Whether the pool acknowledges writes before they are durable (S14).
     pub writeback: bool,
-    /// Each operation needs a token of its own (S21).
+    /// Whether each operation needs its own token (S21).
     pub per_io: bool,
 }
 
-/// Counters of one volume, which only ever rise, and its requests in flight.
+/// The monotonic counters and in-flight requests of one volume.
 #[derive(Debug, Default)]
 pub struct Statistics {
-    /// Reads done.
+    /// Completed reads.
     pub reads: AtomicU64,
-    /// Bytes of them.
+    /// Bytes read.
     pub read_bytes: AtomicU64,
-    /// Writes, trims and zeroings done.
+    /// Completed writes, trims and write-zeroes.
     pub writes: AtomicU64,
-    /// Bytes that were written, without those that became holes.
+    /// Bytes written, excluding ranges that became holes.
     pub written_bytes: AtomicU64,
     /// Attempts beyond the first of each part.
     pub retries: AtomicU64,
-    /// Requests that failed for good.
+    /// Requests that failed permanently.
     pub errors: AtomicU64,
     /// The longest time that a finished request took, as its client saw it, in microseconds.
     pub longest_stall_us: AtomicU64,
-    /// Requests since their arrival, with the time for which limits hold them back.
+    /// Requests in flight, timed from their arrival and including throttling delay.
     pub(super) requests: InFlight,
-    /// Parts since their first failed attempt. A request that is only large, throttled or slow is not among them.
+    /// Parts being retried, timed from their first failure. Excludes requests that are merely large, throttled or slow.
     retried_parts: InFlight,
-    /// Why the last attempt of a part that has long been retried failed.
+    /// The latest error of a part that has been retried for at least half of `LONG_WAIT`.
     last_failure: Mutex<String>,
 }
 
 impl Statistics {
-    /// The longest time that a request took or has waited so far.
+    /// Returns the highest latency so far, including requests still in flight.
     pub fn longest_stall(&self) -> Duration {
         let waiting = self.requests.oldest(Instant::now());
         waiting.max(Duration::from_micros(self.longest_stall_us.load(Ordering::Relaxed)))
     }
 
-    /// For how long the oldest part has been retried, and why; none unless that is long.
+    /// Returns how long the oldest part has been retried and the latest error, or `None` below `LONG_WAIT`.
     pub fn long_wait(&self) -> Option<(Duration, String)> {
         let waited = self.retried_parts.oldest(Instant::now());
         (waited >= LONG_WAIT)
@@ -112,13 +113,13 @@ impl Statistics {
         }
     }
 
-    /// Reads, writes, bytes read, bytes written.
+    /// Returns `[reads, writes, bytes read, bytes written]`.
     pub fn counters(&self) -> [u64; 4] {
         [&self.reads, &self.writes, &self.read_bytes, &self.written_bytes].map(|count| count.load(Ordering::Relaxed))
     }
 }
 
-/// Where an attempt goes. The group of a chunk is another one once the groups of its pool have doubled (S25).
+/// The destination of one attempt. A chunk's PG can change between attempts through a PG split (S25).
 #[derive(Clone, Copy, Debug)]
 struct Target {
     vtree: VtreeId,
@@ -127,27 +128,28 @@ struct Target {
     epoch: Epoch,
 }
 
-/// The attempts of one part.
+/// The operation-specific hooks of the retry loop for one part.
 trait Attempts: Send {
-    /// What to send there.
+    /// Returns the operation to send to `target` in the next attempt.
     fn next(&mut self, target: Target) -> Operation;
 
-    /// What its own token has to name in per-io mode; none for what needs none.
+    /// Returns the operation id and rights that a per-io token must name, or `None` if the operation needs no such
+    /// token.
     fn plan(&self) -> Option<(OperationId, Rights)> {
         Some((OperationId(0), Rights::Read))
     }
 
-    /// What came of it.
+    /// Records the outcome of an attempt.
     fn outcome(&mut self, _outcome: &Result<Answer, AttemptError>) {}
 
-    /// There was no room for it, and it waits for some.
+    /// Called when the pool is full, before the part waits for space.
     fn put_off(&mut self) {}
 
-    /// It is tried again after that.
+    /// Called after waiting for space, before the next attempt.
     fn go_on(&mut self) {}
 }
 
-/// A read keeps nothing: whatever became of an attempt, the next one is as good.
+/// The attempts of a read. Stateless, because reads are idempotent.
 struct Reading;
 
 impl Attempts for Reading {
@@ -156,7 +158,7 @@ impl Attempts for Reading {
     }
 }
 
-/// Nor does a question where there is data.
+/// The attempts of a block allocation query. Stateless, because the query is idempotent.
 struct Asking;
 
 impl Attempts for Asking {
@@ -170,13 +172,13 @@ impl Attempts for Asking {
 pub struct Volume {
     engine: Arc<Engine>,
     id: VolumeId,
-    /// As the map has it now; a request keeps what it began with.
+    /// The spec from the latest cluster map. A request keeps the layout that it started with until it retries.
     spec: RwLock<Arc<VolumeSpec>>,
     auth: Arc<VolumeAuth>,
     ledger: Ledger,
     unflushed: Unflushed,
     closed: AtomicBool,
-    /// Bytes of writes for which the pool has no room yet.
+    /// Bytes of writes that wait for space in a full pool.
     waiting_for_room: AtomicUsize,
     statistics: Statistics,
 }
@@ -190,17 +192,17 @@ impl Volume {
         Self { engine, id, spec, auth, ledger, unflushed, closed, waiting_for_room, statistics }
     }
 
-    /// Its id.
+    /// Returns the volume's id.
     pub const fn id(&self) -> VolumeId {
         self.id
     }
 
-    /// What the map says of it.
+    /// Returns the volume's properties from the latest cluster map.
     pub fn spec(&self) -> Arc<VolumeSpec> {
         Arc::clone(&self.spec.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Takes what a newer map says: from now on requests follow it.
+    /// Applies the spec from a newer cluster map to later requests.
     pub(super) fn update(&self, spec: VolumeSpec) {
         let mut held = self.spec.write().unwrap_or_else(PoisonError::into_inner);
         if **held != spec {
@@ -208,12 +210,12 @@ impl Volume {
         }
     }
 
-    /// Its counters.
+    /// Returns the volume's IO statistics.
     pub const fn statistics(&self) -> &Statistics {
         &self.statistics
     }
 
-    /// Writes under way.
+    /// Returns the number of writes in flight, including those blocked by an overlapping write.
     pub fn writes_in_flight(&self) -> usize {
         self.ledger.len()
     }
@@ -223,12 +225,12 @@ impl Volume {
         self.waiting_for_room.load(Ordering::Relaxed)
     }
 
-    /// The volume is no longer mapped: what is under way and waits, and everything later, fails.
+    /// Marks the volume as unmapped: new requests fail, and requests in flight fail at their next retry.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Sends a part until it is done, cannot be done, or has taken longer than allowed.
+    /// Sends a part, retrying until it succeeds, fails permanently or exceeds `allowed`.
     async fn attempt(
         &self,
         mut part: Part,
@@ -242,7 +244,7 @@ impl Volume {
                 retried.get_or_insert_with(|| self.statistics.retried_parts.enter(Instant::now()));
             }
             if pace.is_retrying() && part.length > 0 {
-                // The groups of the pool may have doubled since it was planned (S25), or the volume may have moved.
+                // Recompute the PG: a PG split (S25) or a volume move may have happened since the request was split.
                 let layout = self.spec().layout;
                 part.chunk.vtree = layout.vtree;
                 part.pg = layout.group_of(part.chunk);
@@ -250,7 +252,7 @@ impl Volume {
             if self.closed.load(Ordering::Acquire) {
                 return Err(IoError::Unmapped(format!("volume {}", self.spec().name)));
             }
-            // Before the route is read, so that no change between reading and waiting is missed.
+            // Subscribe before reading the route, so that no change between reading and waiting is missed.
             let mut changes = pace.is_retrying().then(|| self.engine.routes.subscribe());
             let Some((epoch, device)) = self.primary_of(part.pg) else {
                 let changes = changes.get_or_insert_with(|| self.engine.routes.subscribe());
@@ -261,7 +263,7 @@ impl Volume {
             let token = self.auth.version();
             let outcome = match self.operation_token(part, device, attempts, &mut pace).await {
                 Err(why) => Err(AttemptError::NoOperationToken(why)),
-                // While it was on its way, and it is for that device only.
+                // The route changed while the token was fetched, and the token is valid for that device only.
                 Ok(Some(_)) if self.primary_of(part.pg) != Some((epoch, device)) => Err(AttemptError::Moved),
                 Ok(own_token) => {
                     let operation = attempts.next(Target { vtree: part.chunk.vtree, pg: part.pg, device, epoch });
@@ -314,7 +316,7 @@ impl Volume {
         Some((route.epoch, route.primary?))
     }
 
-    /// In per-io mode a token for the attempt alone; waiting for it is part of the time that the operation may take.
+    /// Fetches the token for this attempt in per-io mode, else returns `None`. The wait counts towards the IO deadline.
     async fn operation_token(
         &self,
         part: Part,
@@ -339,7 +341,7 @@ impl Volume {
         planned.map(Some)
     }
 
-    /// Reads one part and checks it.
+    /// Reads one part and verifies its checksums.
     async fn read_part(&self, part: Part) -> Result<Piece, IoError> {
         let allowed = self.engine.patience.io_deadline;
         let deadline = Instant::now() + allowed;
@@ -355,7 +357,7 @@ impl Volume {
             if data.len() == part.length as usize && checksums.verify(part.offset, &data) {
                 return Ok(Piece::Data(data));
             }
-            // The SDS has checked its disk; this happened on the way here, so another answer can be right.
+            // The SDS verified the data on its disk, so the corruption happened in transit and a retry can succeed.
             warn!(volume = self.spec().name, chunk = %part.chunk, offset = part.offset, "a read failed its checksum");
             self.statistics.retries.fetch_add(1, Ordering::Relaxed);
             if Instant::now() > deadline {
@@ -380,7 +382,7 @@ impl Volume {
         outcome
     }
 
-    /// What was never begun, because its client is gone, has not failed.
+    /// Counts a failed request, unless it was never started because its client disconnected.
     fn count_failure<T>(&self, outcome: &Result<T, IoError>) {
         if !matches!(outcome, Ok(_) | Err(IoError::ShuttingDown)) {
             self.statistics.errors.fetch_add(1, Ordering::Relaxed);
@@ -388,13 +390,13 @@ impl Volume {
     }
 }
 
-/// What a request passes before it is sent: the limits of a mapping, or nothing.
+/// Admission control for requests before they are sent: the throttle of a mapping, or none.
 pub trait Gate: Send + Sync + 'static {
-    /// Returns when a request of so many bytes may go on.
+    /// Waits until a request of `bytes` bytes may proceed.
     fn pass(&self, bytes: u64) -> impl Future<Output = Result<(), IoError>> + Send;
 }
 
-/// A gate that is always open.
+/// A [`Gate`] that admits every request immediately.
 #[derive(Clone, Copy, Debug)]
 pub struct Open;
 
@@ -404,7 +406,7 @@ impl Gate for Open {
     }
 }
 
-/// A handle on a volume that NBD connections share, and the gate of who holds it.
+/// A [`BlockBackend`] over a volume that NBD connections share, with the handle's own admission control.
 #[derive(Clone, Debug)]
 pub struct VolumeBackend<G = Open> {
     volume: Arc<Volume>,
@@ -413,7 +415,7 @@ pub struct VolumeBackend<G = Open> {
 }
 
 impl<G> VolumeBackend<G> {
-    /// For connections of this [`Volume::session`].
+    /// Creates a handle. `session` comes from [`Volume::session`].
     pub const fn new(volume: Arc<Volume>, session: CancellationToken, gate: G) -> Self {
         Self { volume, session, gate }
     }
@@ -423,18 +425,17 @@ impl<G> VolumeBackend<G> {
         &self.volume
     }
 
-    /// What requests pass before they are sent.
+    /// Returns the admission control that requests pass before they are sent.
     pub const fn gate(&self) -> &G {
         &self.gate
     }
 }
 
 impl<G: Gate> VolumeBackend<G> {
-    /// Writes a range: `data` is empty for zeros that keep their space. The parts of it, `count` together, are written at the same
-    /// time.
+    /// Writes a range as `count` concurrent parts. `data` is empty for zeros that stay provisioned.
     ///
-    /// The gate comes after the place in the order of overlapping writes: one that is held back is not overtaken by a later
-    /// one of the same bytes, which it would overwrite.
+    /// The write locks its range before it is throttled. Otherwise a later overlapping write could overtake it, and
+    /// then be overwritten by it.
     async fn change(
         &self,
         range: ByteRange,
@@ -464,7 +465,7 @@ impl<G: Gate> VolumeBackend<G> {
         volume.count(outcome, &volume.statistics.writes, &volume.statistics.written_bytes, range.length)
     }
 
-    /// The parts of a range and their number.
+    /// Returns the number of parts of a range, and the parts.
     fn parts(&self, range: ByteRange) -> (usize, impl Iterator<Item = Part> + use<G>) {
         let parts = self.volume.spec().layout.parts(range);
         (parts.len(), parts)
@@ -490,8 +491,8 @@ impl<G: Gate> BlockBackend for VolumeBackend<G> {
         self.change(range, WriteKind::Data, data, durability, self.parts(range)).await
     }
 
-    /// Every write of a `sync` pool was answered when it was durable on every in-sync copy, so there is nothing to do,
-    /// unless the volume has just moved there from a writeback pool.
+    /// A no-op in a `sync` pool, where writes are acknowledged only when durable on every in-sync replica, unless the
+    /// volume has just moved there from a writeback pool.
     async fn flush(&self) -> Result<(), IoError> {
         if !self.volume.spec().writeback && self.volume.unflushed_groups() == 0 {
             return Ok(());
@@ -506,8 +507,8 @@ impl<G: Gate> BlockBackend for VolumeBackend<G> {
         self.zero(blocks, WriteKind::Trim, durability, self.parts(blocks)).await
     }
 
-    /// Whole blocks become holes, which is faster than writing. Zeros that keep their space, and those of parts of blocks,
-    /// are written like any bytes.
+    /// Punches holes for whole blocks, which is faster than writing. Partial blocks, and zeros that must stay
+    /// provisioned, are written like data.
     async fn write_zeroes(&self, range: ByteRange, options: ZeroOptions) -> Result<(), IoError> {
         let ZeroOptions { durability, keep_provisioned, only_if_fast } = options;
         if only_if_fast && (keep_provisioned || whole_blocks(range).is_none()) {

@@ -1,4 +1,4 @@
-//! How long an IO waits between its attempts, and when it gives up.
+//! Retry backoff and deadline of one IO.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -11,25 +11,24 @@ use tokio::time::Instant;
 use super::super::routes::{Route, Routes};
 use crate::block::IoError;
 
-/// The first pause.
+/// Initial backoff.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
-/// The longest: short against any failover, long enough not to matter to an SDS that is busy coming back.
+/// Maximum backoff: short compared with a failover, but long enough not to burden a recovering SDS.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
-/// Between attempts while the pool is full: each may carry 1 MiB, and room does not come in milliseconds.
+/// Retry interval while the pool is full: each attempt may carry 1 MiB, and space is not freed within milliseconds.
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
-/// Attempts that may follow one another without a pause: more would mean that two sides disagree for good.
+/// Maximum retries without backoff. Any more suggest that client and server disagree persistently.
 const ATTEMPTS_AT_ONCE: u32 = 3;
 
-/// The pace of one IO.
+/// The backoff and deadline state of one IO.
 #[derive(Debug)]
 pub(super) struct Pace {
     allowed: Duration,
-    /// Known from the first failure on: an IO that succeeds at once asks no clock.
+    /// The time of the first failure. Set lazily, so that an IO that succeeds at once never reads the clock.
     started: Option<Instant>,
-    /// Known from the first answer on that may be right, or of one who has not heard (`Verdict::Grace`): when it came, and to
-    /// which token.
+    /// The time and token version of the first refusal that may stem from a stale map (`Verdict::Grace`).
     doubted: Option<(Instant, u64)>,
-    /// Known from the first answer on that there is no room.
+    /// The time of the first refusal for lack of space.
     full: Option<Instant>,
     at_once: u32,
     pause: Duration,
@@ -50,44 +49,46 @@ impl Pace {
         self.started.map(|started| started.elapsed())
     }
 
-    /// Whether what an answer to this token says has been doubted for so long, from now on if not before. What failed earlier for
-    /// another reason, a failover say, does not count: who takes over may be the one that has not heard. Nor does anything count
-    /// until there is a newer token than at first: the old one may be what is wrong, and a leader that issues another says what
-    /// is allowed now.
+    /// Returns whether a `Verdict::Grace` refusal is final. The first call starts the grace period of `so_long`.
+    ///
+    /// Time spent on earlier failures, such as a failover, does not count, because the new primary may be the server
+    /// with the stale map. The refusal must also be for a newer `token` than the first one: the old token may be the
+    /// cause, and a new one reflects the current permissions.
     pub(super) fn doubted_for(&mut self, so_long: Duration, token: u64) -> bool {
         let (since, first) = *self.doubted.get_or_insert_with(|| (Instant::now(), token));
         since.elapsed() >= so_long && token > first
     }
 
-    /// What is left of the time it may take.
+    /// Returns the time left until the deadline.
     pub(super) fn left(&self) -> Duration {
         self.allowed.saturating_sub(self.stalled().unwrap_or_default())
     }
 
-    /// So much of its time went before it was sent. After a failure its time runs anyway.
+    /// Deducts time spent before the first attempt. A no-op after a failure, when the deadline clock is already
+    /// running.
     pub(super) fn spent(&mut self, waited: Duration) {
         if self.started.is_none() {
             self.allowed = self.allowed.saturating_sub(waited);
         }
     }
 
-    /// Its time has run since then, if not earlier.
+    /// Starts the deadline clock at `at`, unless it is already running.
     pub(super) fn began(&mut self, at: Instant) {
         self.started.get_or_insert(at);
     }
 
-    /// Goes on at once, unless this happens again and again.
+    /// Returns immediately for the first `ATTEMPTS_AT_ONCE` calls, and backs off after that. Fails past the deadline.
     pub(super) async fn again(&mut self, why: &impl Display) -> Result<(), IoError> {
         self.at_once += 1;
         let pause = if self.at_once > ATTEMPTS_AT_ONCE { self.next_pause() } else { Duration::ZERO };
         self.sleep(pause, why, std::future::pending()).await
     }
 
-    /// Waits for a pause, or until `changes` tells something.
+    /// Backs off, but wakes early when `changes` fires. Fails past the deadline.
     pub(super) async fn wait(&mut self, changes: &mut watch::Receiver<u64>, why: impl Display) -> Result<(), IoError> {
         let pause = self.next_pause();
         let changed = async {
-            // A sender that is gone tells nothing any more.
+            // A closed channel reports no more changes, so wait for the timer alone.
             if changes.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -95,7 +96,7 @@ impl Pace {
         self.sleep(pause, &why, changed).await
     }
 
-    /// Waits for a pause, or until the route of `pg` is another one than the attempt took.
+    /// Backs off, but wakes early when the route of `pg` differs from `epoch` and `device`. Fails past the deadline.
     pub(super) async fn wait_from(
         &mut self,
         changes: &mut watch::Receiver<u64>,
@@ -118,17 +119,17 @@ impl Pace {
         self.sleep(pause, why, changed).await
     }
 
-    /// Waits for somebody to make room in the pool.
+    /// Sleeps before the next attempt to write to a full pool.
     ///
     /// # Errors
-    /// `NoSpace` when that has taken so long, or the IO has no more time.
+    /// `NoSpace` once the pool has been full for `so_long`, or if the IO deadline is near.
     pub(super) async fn wait_for_room(&mut self, so_long: Duration) -> Result<(), IoError> {
         self.started.get_or_insert_with(Instant::now);
         let left = so_long.saturating_sub(self.full.get_or_insert_with(Instant::now).elapsed());
         if left.is_zero() || self.left() <= ROOM_PAUSE {
             return Err(IoError::NoSpace);
         }
-        // Those who wait together do not ask together.
+        // Jitter, so that waiting writes do not all retry at once.
         let pause = rand::rng().random_range(ROOM_PAUSE / 2..=ROOM_PAUSE);
         tokio::time::sleep(left.min(pause)).await;
         Ok(())
@@ -137,7 +138,7 @@ impl Pace {
     fn next_pause(&mut self) -> Duration {
         let pause = self.pause;
         self.pause = (pause * 2).min(LONGEST_PAUSE);
-        // Half of it at random: those who failed together must not come back together.
+        // Jitter, so that requests that failed together do not retry together.
         pause / 2 + rand::rng().random_range(Duration::ZERO..=pause / 2)
     }
 

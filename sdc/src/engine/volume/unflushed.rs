@@ -1,10 +1,10 @@
-//! FLUSH in writeback pools (S14): what was acknowledged and not flushed, and in whose memory it is.
+//! FLUSH in writeback pools (S14): tracks which placement groups have unflushed writes, and under which volatility id.
 //!
-//! Acknowledgements carry the group's volatility id. A group is noted with it from its first write after a FLUSH, whatever
-//! connection it came on. A FLUSH goes to every noted group and names the noted id; a primary whose memory is another one
-//! refuses it, and so does this client when it sees two ids itself. Then some acknowledged write may be lost: the FLUSH is
-//! EIO, all connections of the export end, and whoever connects anew begins with nothing owed. Until it has ended, an old
-//! connection's FLUSHes fail as well: its handle carries the token that was cancelled first.
+//! Each acknowledgement carries the PG's volatility id. The first write after a FLUSH, on any connection, marks the PG
+//! dirty with that id. A FLUSH goes to every dirty PG and names the recorded id. If the primary's id differs, or this
+//! client sees two ids for one dirty PG, an acknowledged write may be lost: the FLUSH fails with EIO, all connections
+//! of the export are closed, and new connections start with no dirty PGs. FLUSH keeps failing on an old connection
+//! until it closes, because its handle holds the cancelled session token.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -22,15 +22,15 @@ use super::super::plan::Part;
 use super::{Attempts, PARTS_AT_ONCE, Target, Volume};
 use crate::block::IoError;
 
-/// A group that owes durability.
+/// The volatility id and latest acknowledgement of a PG with unflushed writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Owed {
     memory: VolatilityId,
-    /// The number of the last acknowledgement.
+    /// The serial number of the PG's last acknowledged write.
     last: u64,
 }
 
-/// See the module. No I/O.
+/// The set of PGs with unflushed writes. Does no I/O.
 #[derive(Debug, Default)]
 struct Owing {
     groups: HashMap<PgId, Owed>,
@@ -43,7 +43,7 @@ impl Owing {
         Self { groups, acknowledged: 0 }
     }
 
-    /// A write was acknowledged. False: an earlier one that was not flushed is in other memory.
+    /// Records an acknowledged write. Returns `false` if the PG has unflushed writes under a different volatility id.
     fn acknowledge(&mut self, pg: PgId, memory: VolatilityId) -> bool {
         self.acknowledged += 1;
         let last = self.acknowledged;
@@ -63,7 +63,7 @@ impl Owing {
         self.groups.iter().map(|(pg, owed)| (*pg, *owed)).collect()
     }
 
-    /// What it owed then is durable; it may have been written since.
+    /// Marks a PG as clean after a flush, unless it was written since the state `then` was captured.
     fn flushed(&mut self, pg: PgId, then: Owed) {
         if self.groups.get(&pg) == Some(&then) {
             self.groups.remove(&pg);
@@ -71,18 +71,18 @@ impl Owing {
     }
 }
 
-/// What a volume of a writeback pool keeps.
+/// The flush tracking state of a volume in a writeback pool.
 #[derive(Debug)]
 pub(super) struct Unflushed {
     owing: Mutex<Owing>,
-    /// What is on disk.
+    /// The marks (PG and volatility id) that are on disk.
     marked: Mutex<Memories>,
-    /// What is to be; whoever comes next saves for all that wait.
+    /// The marks to persist. The next holder of `saving` writes them for all waiters.
     wanted: Mutex<Memories>,
     saving: tokio::sync::Mutex<()>,
-    /// Of the connections that are open; none before the first.
+    /// The cancellation token that the export's open connections share; `None` before the first connection.
     session: Mutex<Option<CancellationToken>>,
-    /// Nobody knows what an earlier process left.
+    /// Set to the error if the previous process's marks could not be loaded, so the dirty PGs are unknown.
     unknown: Mutex<Option<String>>,
 }
 
@@ -107,7 +107,7 @@ fn held<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A FLUSH keeps nothing: it may be sent any number of times.
+/// The attempts of a FLUSH of one PG under this volatility id. A FLUSH is idempotent.
 struct Flushing(VolatilityId);
 
 impl Attempts for Flushing {
@@ -121,7 +121,8 @@ impl Attempts for Flushing {
 }
 
 impl Volume {
-    /// For a connection: cancelled when memory was lost, or with `mapped`. All connections of one export have the same.
+    /// Returns the cancellation token that all connections of the export share. It is cancelled when unflushed writes
+    /// may have been lost, or when `mapped` is cancelled.
     pub fn session(&self, mapped: &CancellationToken) -> CancellationToken {
         let mut session = held(&self.unflushed.session);
         match &*session {
@@ -130,15 +131,15 @@ impl Volume {
         }
     }
 
-    /// Groups that owe durability.
+    /// Returns the number of PGs with unflushed writes.
     pub fn unflushed_groups(&self) -> usize {
         held(&self.unflushed.owing).groups.len()
     }
 
-    /// A write was answered by its primary, not durably: notes it before the application hears of it.
+    /// Records a write that the primary acknowledged from memory. Must complete before the application gets the reply.
     ///
     /// # Errors
-    /// When it cannot be noted on disk.
+    /// If the mark cannot be persisted.
     pub(super) async fn acknowledged(self: &Arc<Self>, pg: PgId, memory: VolatilityId) -> Result<(), IoError> {
         if held(&self.unflushed.marked).get(&pg) != Some(&memory) {
             self.mark(pg, memory).await?;
@@ -150,12 +151,12 @@ impl Volume {
         Ok(())
     }
 
-    /// Makes everything durable that was acknowledged before the call, on any connection.
+    /// Makes durable all writes that were acknowledged before the call, on any connection.
     ///
     /// # Errors
-    /// EIO when it did not happen in time, which may be asked again; and when memory was lost.
+    /// EIO if the deadline passes, in which case the flush can be retried, or if unflushed writes may have been lost.
     pub(super) async fn flush(self: &Arc<Self>, session: &CancellationToken) -> Result<(), IoError> {
-        // In this order: a loss first ends the session, and then forgets what is owed.
+        // Read the dirty PGs before checking the session: `lost` cancels the session first and then clears them.
         let owed = held(&self.unflushed.owing).all();
         if session.is_cancelled() {
             return Err(IoError::Failed("writes that were not flushed were lost; open the export anew".to_owned()));
@@ -171,7 +172,7 @@ impl Volume {
         Ok(())
     }
 
-    /// At an orderly end: if all of it can be flushed, nothing is left to remember.
+    /// Flushes at a graceful shutdown, and deletes the volume's marks if that succeeds.
     pub(in crate::engine) async fn settle(self: &Arc<Self>) {
         let session = self.session(&CancellationToken::new());
         match self.flush(&session).await {
@@ -202,7 +203,7 @@ impl Volume {
         }
     }
 
-    /// S14: some acknowledged write may be gone. Whoever wrote it is cut off; who comes next starts anew.
+    /// Handles a possible loss of acknowledged writes (S14): closes the export's connections and resets the dirty PGs.
     fn lost(&self, why: &str) {
         let session = held(&self.unflushed.session).take();
         error!(volume = self.spec().name, why, "writes that were not flushed may be lost; the export is closed");
@@ -213,7 +214,7 @@ impl Volume {
         *held(&self.unflushed.unknown) = None;
     }
 
-    /// Has the group's present memory on disk, together with what others want there.
+    /// Persists the mark for a PG's volatility id, batched with those of concurrent callers.
     async fn mark(&self, pg: PgId, memory: VolatilityId) -> Result<(), IoError> {
         held(&self.unflushed.wanted).insert(pg, memory);
         let _one_at_a_time = self.unflushed.saving.lock().await;
@@ -223,7 +224,7 @@ impl Volume {
         self.save_marks().await
     }
 
-    /// Forgets marks of memory that is gone and owed nothing: a restart would take them for a loss.
+    /// Removes the outdated marks of clean PGs, which a restart would otherwise mistake for lost writes.
     async fn tidy_marks(&self) {
         let pool = self.spec().layout.pool;
         let stale = |pg: &PgId, memory: &VolatilityId| {
@@ -241,10 +242,10 @@ impl Volume {
         }
     }
 
-    /// Under `saving`.
+    /// Writes the `wanted` marks to disk. The caller must hold `saving`.
     async fn save_marks(&self) -> Result<(), IoError> {
         let wanted = held(&self.unflushed.wanted).clone();
-        // What is not wanted any more is not on disk from here on, whatever becomes of the write.
+        // Treat dropped marks as gone from disk from here on, whether or not the write succeeds.
         held(&self.unflushed.marked).retain(|pg, memory| wanted.get(pg) == Some(memory));
         let (marks, volume, groups) = (self.engine.marks.clone(), self.id, wanted.clone());
         let saved = tokio::task::spawn_blocking(move || marks.save(volume, &groups)).await;

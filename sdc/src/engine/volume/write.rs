@@ -1,9 +1,9 @@
-//! A write from its admission until nothing of it can happen any more (S7, S9).
+//! The life cycle of a write, from admission until no part of it can still execute (S7, S9).
 //!
-//! A write that was sent and not answered may still be executed: its client left, or the deadline passed. Until that is
-//! impossible it keeps its place in the ledger, so that no overlapping newer write is acknowledged and then overwritten
-//! by it. It is impossible once a newer session is open at the device it was sent to, or its placement group is in a newer
-//! epoch (a request names its epoch, and a primary of another one refuses it).
+//! A write that was sent but abandoned (its client disconnected, or the deadline passed) may still execute. It keeps
+//! its range locked in the ledger until it is fenced, so that it cannot overwrite a newer, acknowledged write. It is
+//! fenced once a newer session is open at the device that it was sent to, or once its placement group has a newer epoch
+//! (a request names its epoch, and a primary in another epoch refuses it).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -24,26 +24,26 @@ use crate::block::{ByteRange, IoError};
 /// Pause between attempts to fence.
 const FENCE_PAUSE: Duration = Duration::from_millis(100);
 
-/// The place of a write in the ledger of its volume; given up when the last part of it is over.
+/// A write's range lock in the ledger of its volume. Released when the last part has finished.
 #[derive(Debug)]
 pub(super) struct LedgerPlace {
     volume: Arc<Volume>,
-    /// What it entered as.
+    /// The key of the ledger entry: the first id assigned on entry.
     place: OperationId,
-    /// The id of its first part; the others follow.
+    /// The operation id of the first part; the other parts are numbered consecutively.
     first: OperationId,
-    /// Parts that may still be sent under these ids.
+    /// The number of parts that may still be sent under these ids.
     parts: AtomicUsize,
-    /// Some part waited for room, so that the others decide how long the ids are held.
+    /// Whether a part has waited for space. If so, the ids are released as soon as the other parts have finished.
     was_put_off: AtomicBool,
 }
 
 impl LedgerPlace {
-    /// Enters the ledger and waits for the turn; returns also what is left of the time an IO has.
+    /// Locks `range`, waiting for earlier overlapping writes. Also returns the time left until the IO deadline.
     ///
     /// # Errors
-    /// When the turn does not come in that time: an earlier write that nobody could fence may still be executed. This one
-    /// was not sent, so it leaves at once.
+    /// If the deadline passes first, because an earlier write could not be fenced. This write was never sent, so it
+    /// leaves the ledger immediately.
     pub(super) async fn enter(
         volume: Arc<Volume>,
         range: ByteRange,
@@ -56,7 +56,7 @@ impl LedgerPlace {
             Self { volume, place, first: place, parts: AtomicUsize::new(parts), was_put_off: AtomicBool::new(false) };
         let Some(turn) = admission.turn else { return Ok((Arc::new(ticket), allowed)) };
         let started = Instant::now();
-        // The sender is dropped only with this ticket's own entry.
+        // Only the timeout can fail: the sender lives as long as this ticket's ledger entry.
         if tokio::time::timeout(allowed, turn).await.is_err() {
             return Err(IoError::Failed(format!(
                 "not done within {allowed:?}: an earlier write of the same bytes may still be executed"
@@ -66,14 +66,14 @@ impl LedgerPlace {
         Ok((Arc::new(ticket), allowed.saturating_sub(started.elapsed())))
     }
 
-    /// A part is over.
+    /// Records that a part has stopped using its id.
     fn over(&self) {
         if self.parts.fetch_sub(1, Ordering::AcqRel) == 1 && self.was_put_off.load(Ordering::Acquire) {
             self.volume.ledger.give_up(self.first);
         }
     }
 
-    /// A part waits for room. It will go on under an id of its own.
+    /// Records that a part waits for space. The part will resume under a new operation id.
     fn put_off(&self) {
         self.was_put_off.store(true, Ordering::Release);
         self.over();
@@ -89,12 +89,12 @@ impl Drop for LedgerPlace {
     }
 }
 
-/// A part for which there was no room: it goes on under ids of its own, another one each time that it is sent.
+/// The state of a part that was refused for lack of space. Each retry uses a new operation id.
 #[derive(Debug)]
 struct PutOff {
     volume: Arc<Volume>,
     bytes: usize,
-    /// None while it waits.
+    /// The id of the current attempt; `None` between attempts.
     operation: Option<OperationId>,
 }
 
@@ -123,21 +123,21 @@ impl Drop for PutOff {
     }
 }
 
-/// One part of a write, and what is known of its attempts; fences itself when it is dropped before it was resolved.
+/// One part of a write and the state of its attempts. If dropped with an unknown outcome, it spawns a fence.
 #[derive(Debug)]
 pub(super) struct PartOfWrite {
     ticket: Arc<LedgerPlace>,
     part: Part,
     write: Write,
-    /// Where the attempt under way went.
+    /// The target of the attempt in flight.
     current: Option<Target>,
-    /// The newest earlier attempt that may have run.
+    /// The target of the latest earlier attempt that may have executed.
     unresolved: Option<Target>,
     put_off: Option<PutOff>,
 }
 
 impl PartOfWrite {
-    /// The `nth` part of a write; the number makes its operation id.
+    /// Creates the `nth` part of a write. Its operation id is the write's first id plus `nth`.
     pub(super) fn new(
         ticket: &Arc<LedgerPlace>,
         nth: usize,
@@ -152,17 +152,17 @@ impl PartOfWrite {
         Self { ticket: Arc::clone(ticket), part, write, current: None, unresolved: None, put_off: None }
     }
 
-    /// Sends it until it is done, cannot be done, or has taken longer than allowed.
+    /// Sends the part, retrying until it succeeds, fails permanently or exceeds `allowed`.
     pub(super) async fn run(mut self, allowed: Duration) -> Result<(), IoError> {
         let volume = Arc::clone(&self.ticket.volume);
         let answer = volume.attempt(self.part, allowed, &mut self).await?;
         let (chunk, fua, spec) = (self.part.chunk, self.write.fua, volume.spec());
         match answer {
-            // The volume has moved since, and that has made the write durable.
+            // The volume has since moved to another tree, which made the write durable.
             Answer::Written(_) if chunk.vtree != spec.layout.vtree => Ok(()),
-            // S14: in memory only, and the application must not hear of it before this client has noted where.
+            // S14: the write is only in memory, so record its PG as dirty before the application gets the reply.
             Answer::Written(memory) if spec.writeback && !fua => {
-                // Two halves of one group have one memory, so it does not matter which of them answered.
+                // After a PG split both halves have the same volatility id, so it does not matter which one answered.
                 volume.acknowledged(spec.layout.group_of(chunk), memory).await
             }
             Answer::Written(_) => Ok(()),
@@ -195,7 +195,7 @@ impl Attempts for PartOfWrite {
     }
 
     fn put_off(&mut self) {
-        // What may have run keeps its id: by that the SDSs would know it again.
+        // A part that may have executed keeps its id, so that the SDSs can deduplicate the retry.
         if self.unresolved.is_some() {
             return;
         }
@@ -226,7 +226,7 @@ impl Drop for PartOfWrite {
     }
 }
 
-/// Waits until nothing that was sent there can be executed any more; the ticket and the ids are held until then.
+/// Waits until an abandoned write can no longer execute at its target. Holds the range lock and the ids until then.
 async fn fence(
     ticket: Arc<LedgerPlace>,
     part: Part,
@@ -236,7 +236,7 @@ async fn fence(
     let (volume, part) = (&ticket.volume, Part { pg, ..part });
     info!(volume = volume.spec().name, pg = %part.pg, %device, %epoch, "a write was abandoned; fencing it");
     loop {
-        // Of a volume that is not mapped any more every request is refused (S20).
+        // A newer epoch fences the write. So does an unmap, after which the SDSs refuse every request (S20).
         let is_over = volume.engine.routes.route(part.pg).is_none_or(|route| route.epoch > epoch);
         if is_over || volume.closed.load(Ordering::Acquire) {
             break;

@@ -1,8 +1,8 @@
-//! Ranges that become zeros: what is zeros already is not written (S13).
+//! TRIM and WRITE_ZEROES that skip chunks which are already zeros (S13).
 //!
-//! `mkfs` discards a whole volume that nothing was ever written to. So each device is asked once for all chunks of a range that
-//! it leads, and only the others are sent a write. The question changes nothing: what is not known costs a write that would have
-//! been sent anyway.
+//! `mkfs` discards a whole volume that was never written. So each device is asked once about all chunks of the range
+//! for which it is the primary, and writes are sent only for chunks that are not zeros. The query is only an
+//! optimisation: a chunk whose state is unknown is written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use super::{Attempts, Gate, PARTS_AT_ONCE, Target, Volume, VolumeBackend};
 use crate::block::{ByteRange, Durability, IoError};
 
 impl<G: Gate> VolumeBackend<G> {
-    /// Makes a range zeros that need no space. Like [`Self::change`], but its chunks are asked for first, so many at a time.
+    /// Zeroes a range by punching holes. Like [`Self::change`], but skips chunks that are already zeros, queried in
+    /// batches.
     pub(super) async fn zero(
         &self,
         range: ByteRange,
@@ -40,7 +41,8 @@ impl<G: Gate> VolumeBackend<G> {
                 let (Some((_, first)), Some((_, last))) = (some.first(), some.last()) else { return Ok(()) };
                 let chunks = (first.chunk.index, last.chunk.index);
                 let asked = Instant::now();
-                // Nothing of this client that overlaps is under way any more: what is zeros now is as good as zeroed now.
+                // The range lock excludes this client's overlapping writes, so a chunk found to be zeros counts as
+                // zeroed.
                 let zeros = Zeros::find(volume, chunks, some.iter().map(|(_, part)| *part), allowed).await;
                 let allowed = allowed.saturating_sub(asked.elapsed());
                 let others = some.into_iter().filter(|(_, part)| !zeros.has(part.chunk.index));
@@ -50,7 +52,7 @@ impl<G: Gate> VolumeBackend<G> {
                 writes.try_for_each(|()| future::ready(Ok(()))).await?;
             }
         };
-        // Space is given back, nothing is written.
+        // Zeroing frees space, so it counts as no bytes written.
         volume.count(outcome.await, &volume.statistics.writes, &volume.statistics.written_bytes, ByteCount(0))
     }
 }
@@ -63,7 +65,7 @@ struct Zeros {
 }
 
 impl Zeros {
-    /// Asks for the chunks of these parts, which are in order and lie between the two named.
+    /// Queries which chunks of `parts` are zeros. The parts are sorted and lie within `first..=last`.
     async fn find(
         volume: &Volume,
         (first, last): (ChunkIndex, ChunkIndex),
@@ -74,7 +76,7 @@ impl Zeros {
         if volume.spec().per_io {
             return Self { first, found: Vec::new() };
         }
-        // The first chunk that each device leads.
+        // For each device, the first part for which it is the primary.
         let mut asked: BTreeMap<DeviceId, Part> = BTreeMap::new();
         for part in parts {
             if let Some((_, device)) = volume.primary_of(part.pg) {
@@ -91,7 +93,7 @@ impl Zeros {
                 Ok(Answer::Zeros(reply)) => {
                     reply.iter().for_each(|nth| zeros.note(ChunkIndex(from.0 + u64::from(nth))));
                 }
-                // Whatever is wrong, the writes will say so.
+                // Ignore the failure: these chunks are written, and the writes report any lasting error.
                 other => debug!(volume = %volume.id, ?other, "it is not known which chunks are zeros"),
             }
         }
@@ -113,7 +115,7 @@ impl Zeros {
     }
 }
 
-/// About so many chunks. Like a read it may be asked again.
+/// The attempts of a zeros query for this many chunks. The query is idempotent.
 struct Asking(u32);
 
 impl Attempts for Asking {
