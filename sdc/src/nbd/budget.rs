@@ -1,8 +1,8 @@
-//! Memory of all connections together.
+//! The buffer memory budget shared by all connections.
 //!
-//! Each connection may hold [`OWN_BYTES`] without asking, so that small requests are never held up by others. What is beyond
-//! comes out of one pool, in the order of asking. A client that does not read its replies keeps its part of the pool only
-//! until somebody waits for it: then its connection is closed (see [`STALL`]).
+//! Each connection may use [`OWN_BYTES`] without reserving it, so that other connections never delay small requests.
+//! Anything beyond comes from one shared pool, in FIFO order. A client that does not read its replies is disconnected
+//! once another connection waits for the memory that it holds (see [`STALL`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,16 +12,16 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 
-/// What each connection may hold outside of the pool: a few hundred requests of 4 KiB with their headers.
+/// Each connection's allowance outside the pool: a few hundred requests of 4 KiB with their headers.
 pub(super) const OWN_BYTES: usize = 1 << 20;
-/// How long a client may take no byte while it holds what others wait for.
+/// How long a client may make too little progress while it holds memory that other connections wait for.
 pub(super) const STALL: Duration = Duration::from_secs(10);
 
-/// The pool.
+/// The shared pool of buffer memory.
 #[derive(Clone, Debug)]
 pub(super) struct Budget {
     pool: Arc<Semaphore>,
-    /// Connections that wait for a part of it.
+    /// The number of connections that wait for memory.
     waiting: Arc<AtomicUsize>,
     bytes: usize,
     stall: Duration,
@@ -32,12 +32,12 @@ impl Budget {
         Self { pool: Arc::new(Semaphore::new(bytes)), waiting: Arc::default(), bytes, stall }
     }
 
-    /// Whether somebody waits.
+    /// Whether any connection waits for memory.
     pub(super) fn is_wanted(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether more than half of it is free: enough to let one connection have more than others may.
+    /// Whether more than half of the pool is free, so that a connection may exceed its usual limit.
     pub(super) fn is_plenty(&self) -> bool {
         self.pool.available_permits() > self.bytes / 2
     }
@@ -46,7 +46,7 @@ impl Budget {
         self.stall
     }
 
-    /// The account of one connection.
+    /// Creates the account of a new connection.
     pub(super) fn account(&self) -> Account {
         Account {
             pool: PollSemaphore::new(Arc::clone(&self.pool)),
@@ -56,7 +56,7 @@ impl Budget {
     }
 }
 
-/// Whether an account waits; counted also when it ends.
+/// Counts an account in `Budget::waiting` while it waits, and removes it from the count on drop.
 #[derive(Debug)]
 struct Wait {
     on: bool,
@@ -80,7 +80,7 @@ impl Drop for Wait {
     }
 }
 
-/// What one connection holds of the pool.
+/// One connection's reservation in the pool.
 #[derive(Debug)]
 pub(super) struct Account {
     pool: PollSemaphore,
@@ -89,19 +89,19 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Bytes of the pool that it holds.
+    /// Returns the bytes reserved from the pool.
     pub(super) fn held(&self) -> usize {
         self.held.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
 
-    /// Makes room for `bytes` in all; pending until others give some back.
+    /// Grows the reservation to cover a total usage of `bytes`. Pending until other connections release enough.
     pub(super) fn poll_cover(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<()> {
         let missing = bytes.saturating_sub(OWN_BYTES).saturating_sub(self.held());
         if missing == 0 {
             self.wait.set(false);
             return Poll::Ready(());
         }
-        // What a connection may hold is far below 4 GiB.
+        // The cast to `u32` below is safe: a connection's limit is far below 4 GiB.
         self.wait.set(true);
         let permit = ready!(self.pool.poll_acquire_many(context, missing as u32));
         self.wait.set(false);
@@ -113,7 +113,7 @@ impl Account {
         Poll::Ready(())
     }
 
-    /// Gives back what is not needed for `bytes` in all.
+    /// Releases the part of the reservation that a total usage of `bytes` does not need.
     pub(super) fn shrink(&mut self, bytes: usize) {
         let Some(held) = &mut self.held else { return };
         let surplus = held.num_permits().saturating_sub(bytes.saturating_sub(OWN_BYTES));
@@ -142,7 +142,7 @@ mod tests {
         poll_fn(|context| second.poll_cover(context, 3 << 20)).await;
         assert!(!budget.is_wanted());
         assert_eq!((first.held(), second.held()), (8 << 20, 2 << 20));
-        // One that ends while it waits is not counted any more.
+        // An account that is dropped while it waits stops counting as a waiter.
         let _ = poll_fn(|context| Poll::Ready(second.poll_cover(context, 5 << 20).is_pending())).await;
         drop(second);
         assert!(!budget.is_wanted());

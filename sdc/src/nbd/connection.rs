@@ -1,15 +1,15 @@
 //! One client connection: a single task that moves bytes between the socket, the protocol and the backend.
 //!
-//! Each time it wakes it reads once, starts every whole request that has arrived, collects every reply that is
-//! ready and sends all of them in one call: at depth 32 that is few system calls for many requests, and no task is
-//! spawned per request. Requests run at the same time and are answered in the order they finish.
+//! On each wake-up the task reads once, starts every complete request, collects every finished reply and sends them in
+//! one call. At queue depth 32 this needs few system calls per request, and no task is spawned per request. Requests
+//! run concurrently and are answered in completion order.
 //!
-//! Bounded: requests and bytes in flight ([`MAX_REQUESTS`], [`MAX_BYTES`], [`MAX_WAITING_BYTES`]), and the bytes of all connections together
-//! (`budget`); where a bound is met the connection stops reading, and TCP makes the client wait.
+//! Requests and bytes in flight are bounded per connection ([`MAX_REQUESTS`], [`MAX_BYTES`], [`MAX_WAITING_BYTES`]),
+//! and bytes also across connections (`budget`). At a limit the connection stops reading, and TCP applies backpressure.
 //!
-//! When the process ends, what runs is answered and nothing else is: a client that reconnects (qemu, the kernel) sends again
-//! what has no answer, while it hands an error on to its application. An export that ends is another matter: nobody will serve
-//! it after a reconnect, so its requests are refused in words.
+//! On process shutdown, running requests are answered and all others get no reply: a reconnecting client (qemu, the
+//! kernel) resends unanswered requests, but passes errors on to its application. When an export is withdrawn, a
+//! reconnect cannot help, so new requests fail with ESHUTDOWN.
 
 use std::future::poll_fn;
 use std::io;
@@ -37,61 +37,61 @@ use super::wire::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation};
 use crate::block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload};
 use crate::buffers::{Output, poll_fill};
 
-/// Requests of one connection that run at the same time. Clients keep at most 64 to 128 in flight.
+/// Maximum concurrent requests per connection. Clients keep at most 64 to 128 in flight.
 const MAX_REQUESTS: usize = 512;
-/// Payload bytes of one connection that are held for running requests and unsent replies: two of the largest.
+/// Maximum payload bytes per connection for running requests and unsent replies: two maximum-size requests.
 const MAX_BYTES: usize = 64 << 20;
-/// So many more may be held for writes that wait for space: all that the kernel's client sends at once (128 requests), so that it
-/// comes to the TRIM that makes some. Only as long as others have enough.
+/// Extra bytes allowed for writes that wait for space in a full pool. Covers the kernel client's whole queue (128
+/// requests), so that a TRIM behind them is still read. Granted only while half of the shared budget is free.
 const MAX_WAITING_BYTES: usize = 192 << 20;
-/// A request from this size on leaves a buffer behind that is worth giving back.
+/// After a request larger than this, the input buffer is reallocated to release its memory.
 const LARGE_REQUEST: usize = 1 << 20;
-/// How long what still arrives is read after the export or the process has ended, before the connection is closed: closing
-/// with unread requests would make TCP throw away the last replies.
+/// How long input is still read after the export is withdrawn or shutdown begins. Closing a socket with unread requests
+/// would make TCP discard the last replies.
 const LINGER: Duration = Duration::from_millis(250);
-/// A client that holds memory which others wait for moves at least so many bytes in each stall period, or is closed.
+/// Minimum bytes per stall period that a client must transfer while others wait for its memory, or it is disconnected.
 const LEAST_PROGRESS: u64 = 1 << 20;
 
-/// Why a connection ended other than by the client's wish.
+/// Why a connection ended other than by an orderly client disconnect.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The socket failed.
     #[error("the socket failed")]
     Socket(#[from] io::Error),
-    /// No TLS: a client without a certificate that is trusted here, or none that speaks TLS 1.3.
+    /// The TLS handshake failed: the client has no trusted certificate, or does not support TLS 1.3.
     #[error("TLS failed")]
     Tls(#[source] io::Error),
-    /// The client broke the protocol.
+    /// The client violated the protocol.
     #[error("the client broke the protocol: {0}")]
     Protocol(#[from] Violation),
-    /// The handshake did not end in time.
+    /// The NBD handshake timed out.
     #[error("the handshake took longer than {0:?}")]
     HandshakeTimeout(Duration),
-    /// Newer handshakes needed the place of this one, the oldest.
+    /// The limit on concurrent handshakes was reached, and this one was the oldest.
     #[error("its handshake was the oldest of too many")]
     HandshakeEvicted,
-    /// It held memory that others waited for, and hardly read or sent.
+    /// The client transferred too little while it held memory that other connections waited for.
     #[error("it moved less than {LEAST_PROGRESS} bytes in {0:?} while others waited for the memory it holds")]
     TooSlow(Duration),
 }
 
-/// What a connection is served with.
+/// The settings and shared resources for serving one connection.
 pub(super) struct Service<E, A> {
     pub(super) exports: Arc<E>,
     pub(super) handshake_timeout: Duration,
     pub(super) budget: Budget,
-    /// How long an answered client's next request is looked for before the task sleeps.
+    /// How long to poll for the next request before the task sleeps, once all requests are answered.
     pub(super) busy_poll: Duration,
     pub(super) shutdown: CancellationToken,
-    /// Every client must speak TLS.
+    /// If set, the client must use TLS.
     pub(super) tls: Option<TlsAcceptor>,
-    /// Ends a handshake whose place is needed.
+    /// Cancelled to abort the handshake when a newer connection needs its slot.
     pub(super) evicted: CancellationToken,
-    /// Gives a place in the transmission phase, if there is one.
+    /// Acquires a connection slot for the transmission phase; returns `None` at the connection limit.
     pub(super) admit: A,
 }
 
-/// Serves one connection until the client leaves, breaks the protocol, or the server or the export ends.
+/// Serves one connection until the client disconnects or violates the protocol, or the server or the export shuts down.
 pub(super) async fn serve<S, E, A, P>(mut stream: S, service: Service<E, A>) -> Result<(), ConnectionError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -128,7 +128,7 @@ where
     }
 }
 
-/// What ends a handshake early.
+/// The conditions that abort a handshake: timeout, shutdown and eviction.
 struct Bounds<'a> {
     until: Instant,
     handshake_timeout: Duration,
@@ -151,14 +151,14 @@ impl Bounds<'_> {
     }
 }
 
-/// What a command brought.
+/// The result of a successful command.
 enum Brought {
     Payload(Payload),
-    /// By the id of their context.
+    /// The extents of each metadata context, with the context's id.
     Extents(Vec<(u32, Vec<Extent>)>),
 }
 
-/// A request that has run.
+/// A finished request and its outcome.
 struct Completion {
     reply: Reply,
     answer: Answer,
@@ -166,20 +166,20 @@ struct Completion {
     outcome: Result<Brought, IoError>,
 }
 
-/// Whether more requests are taken.
+/// Whether the connection accepts new requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Intake {
     /// Read and start requests.
     Open,
-    /// The client said goodbye or closed its side: finish what runs.
+    /// The client sent DISC or closed its side: finish the running requests.
     Closed,
-    /// The export is no longer offered: what arrives is refused, what runs is finished.
+    /// The export was withdrawn: refuse new requests and finish the running ones.
     Refusing,
-    /// The process ends: what runs is finished, and nothing else gets an answer.
+    /// The process is shutting down: finish the running requests, and leave all others unanswered.
     Ending,
 }
 
-/// A request that may run.
+/// A validated request that is admitted to run.
 struct Startable {
     reply: Reply,
     answer: Answer,
@@ -192,21 +192,21 @@ struct Transmission<S, B> {
     export: Export<B>,
     agreed: Agreed,
     input: BytesMut,
-    /// Bytes the input must hold for the next request to be whole.
+    /// Bytes that `input` must hold for the next request to be complete.
     needed: usize,
     output: Output,
-    /// A whole request that waits until there is room for it.
+    /// A parsed request that waits for the connection's limits or the memory budget.
     held_back: Option<Request>,
     running: usize,
     running_bytes: usize,
     intake: Intake,
     account: Account,
     budget: Budget,
-    /// Bytes read and sent so far.
+    /// Total bytes received and sent.
     moved: u64,
-    /// Looks at `moved` while the account holds something.
+    /// The slow-client timer and the value of `moved` when it was started. Set only while pool memory is held.
     watch: Option<(Pin<Box<Sleep>>, u64)>,
-    /// Until when requests are refused in words.
+    /// While `Refusing`: the timer after which the connection closes.
     refusing: Option<Pin<Box<Sleep>>>,
     busy_poll: BusyPoll,
 }
@@ -273,13 +273,13 @@ where
                 self.moved += (waiting - self.output.len()) as u64;
                 progress |= self.output.len() < waiting;
                 self.account.shrink(self.held() + self.incoming());
-                // A TLS stream holds what its socket did not take.
+                // A TLS stream buffers the bytes that its socket did not accept.
                 let flushed = Pin::new(&mut self.stream).poll_flush(context)?;
                 let is_quiet = sent.is_ready() && flushed.is_ready() && self.running == 0 && self.held_back.is_none();
                 if is_quiet && self.poll_is_over(context) {
                     return Poll::Ready(Ok::<(), ConnectionError>(()));
                 }
-                // Nothing to do until the socket or a future wakes this task: each was polled since it last moved.
+                // Without progress, the socket and all futures have registered a waker, so the task can sleep.
                 if progress {
                     self.note_work();
                 } else {
@@ -296,13 +296,13 @@ where
         Ok(())
     }
 
-    /// Takes no more requests to run.
+    /// Stops starting new requests.
     fn stop(&mut self, intake: Intake) {
         self.intake = intake;
         match intake {
             Intake::Refusing => self.refusing = Some(Box::pin(tokio::time::sleep(LINGER))),
             Intake::Ending => {
-                // What has not begun is for whoever serves this client next.
+                // Drop requests that have not started: the client resends them after reconnecting.
                 self.held_back = None;
                 self.export.backend.hang_up();
             }
@@ -316,7 +316,7 @@ where
         }
     }
 
-    /// Before this task sleeps: looks for the next request of a client that has all its answers.
+    /// Busy-polls for the next request instead of sleeping, if all of the client's requests are answered.
     fn look_again(&mut self, context: &mut Context<'_>) {
         let is_answered = self.running == 0 && self.output.len() == 0 && self.intake == Intake::Open;
         if self.busy_poll.is_on() && is_answered && self.busy_poll.looks_again(MonotonicTime::now()) {
@@ -324,7 +324,7 @@ where
         }
     }
 
-    /// With nothing left to do: whether nothing more may come.
+    /// Returns whether an idle connection can be closed.
     fn poll_is_over(&mut self, context: &mut Context<'_>) -> bool {
         match self.intake {
             Intake::Open => false,
@@ -335,9 +335,9 @@ where
         }
     }
 
-    /// Ready when the client is too slow for what it holds.
+    /// Resolves to `TooSlow` if the client makes too little progress while other connections wait for its memory.
     fn poll_watch(&mut self, context: &mut Context<'_>) -> Poll<ConnectionError> {
-        // What waits for the backend is not the client's fault.
+        // Time spent waiting for the backend does not count against the client.
         if self.account.held() == 0 || (self.output.len() == 0 && self.incoming() == 0) {
             self.watch = None;
             return Poll::Pending;
@@ -359,12 +359,12 @@ where
         self.running_bytes + self.output.len()
     }
 
-    /// Bytes of a payload that is arriving.
+    /// Returns the size of a partly received request with a payload, or 0 if there is none.
     fn incoming(&self) -> usize {
         if self.needed > request::EXTENDED_HEADER_SIZE { self.needed } else { 0 }
     }
 
-    /// Whether this connection may hold so many more bytes, and whether all connections together may.
+    /// Whether `more` bytes fit within this connection's limits and the shared budget. Reserves them in the budget.
     fn has_room(&mut self, context: &mut Context<'_>, more: usize) -> bool {
         let held = self.held();
         let backend = &self.export.backend;
@@ -376,12 +376,12 @@ where
             && self.account.poll_cover(context, held + more).is_ready()
     }
 
-    /// Whether requests are still looked at.
+    /// Whether the connection still reads requests.
     const fn listens(&self) -> bool {
         matches!(self.intake, Intake::Open | Intake::Refusing)
     }
 
-    /// Reads once from the socket, where there is room for what may come. Whether anything came.
+    /// Reads once from the socket, if the limits allow it. Returns whether any bytes or EOF arrived.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Result<bool, ConnectionError> {
         let incoming = self.incoming();
         if !self.listens() || self.held_back.is_some() || !self.has_room(context, incoming) {
@@ -402,12 +402,12 @@ where
         }
     }
 
-    /// The next command to run; refusals are answered here.
+    /// Returns the next request that may run. Invalid and empty requests are answered here.
     fn next_to_start(&mut self, context: &mut Context<'_>) -> Result<Option<Startable>, ConnectionError> {
         while self.listens() {
             let request = match self.held_back.take() {
                 Some(request) => request,
-                // Replies to refused requests are bounded like others.
+                // Error replies count towards the memory limit too.
                 None if self.output.len() > MAX_BYTES => return Ok(None),
                 None => match request::parse(&mut self.input, &self.export.info, self.agreed)? {
                     Parsed::Request(request) => request,
@@ -418,7 +418,7 @@ where
                 },
             };
             if self.needed > LARGE_REQUEST {
-                // Else what is left of the input would keep the whole buffer for as long as the client is quiet.
+                // Copy the remainder, which would otherwise pin the large buffer while the client is idle.
                 self.input = BytesMut::from(&self.input[..]);
             }
             self.needed = request::header_size(self.agreed.mode);
@@ -453,7 +453,7 @@ where
         self.running -= 1;
         self.running_bytes -= done.weight;
         if matches!(done.outcome, Err(IoError::ShuttingDown)) {
-            // Without an answer it is sent again. Nobody may wait for one here.
+            // Send no reply, and close the connection so that the client reconnects and resends the request.
             if self.intake == Intake::Open {
                 self.stop(Intake::Ending);
             }
@@ -508,17 +508,17 @@ async fn execute<B: BlockBackend>(
         Command::WriteZeroes(range, options) => backend.write_zeroes(range, options).await.map(nothing),
         Command::Cache(range) => backend.cache(range).await.map(nothing),
         Command::BlockStatus(range, most) => {
-            // Boxed, so that the future of every read and write is not as large as this one.
+            // Boxed, so that this large future does not enlarge the future of every read and write.
             let extents = Box::pin(block_status(&*backend, agreed, range, most)).await;
             return Completion { reply, answer, weight, outcome: extents.map(Brought::Extents) };
         }
-        // Both are answered before anything runs.
+        // `next_to_start` handles both, so neither gets here.
         Command::Nothing | Command::Disconnect => Ok(Payload::default()),
     };
     Completion { reply, answer, weight, outcome: outcome.map(Brought::Payload) }
 }
 
-/// The extents of each context that was chosen, about `most` in all.
+/// Returns the extents of each negotiated metadata context, about `most` in total.
 async fn block_status(
     backend: &impl BlockBackend,
     agreed: Agreed,
@@ -531,7 +531,7 @@ async fn block_status(
         let extents = match backend.extents(range, most).await {
             Ok(extents) if !extents.is_empty() => extents,
             Err(error @ (IoError::ShuttingDown | IoError::Unmapped(_))) => return Err(error),
-            // What cannot be known is data: the document allows to say so at any time.
+            // Report an unknown range as data, which the specification always allows.
             Ok(_) | Err(_) => vec![Extent { length: range.length, state: ExtentState::Data }],
         };
         contexts.push((BASE_ALLOCATION_ID, extents));

@@ -1,13 +1,13 @@
 //! An NBD server: fixed newstyle; simple, structured and extended replies; block status; over TCP and unix sockets.
 //!
-//! From the protocol document of the NBD project (doc/proto.md of 2026-05, and its extension-ext-header branch for extended
-//! headers; its words are used for names). The protocol itself does no I/O: [`handshake`], [`request`] and `reply` turn bytes
-//! into values and back; `negotiation` and `connection` move the bytes, `budget` bounds their memory, [`pflex_common::busy_poll`] saves
-//! wake-ups, [`server`] accepts.
-//! What a client sends is never trusted: a breach of the protocol ends its connection only.
+//! Follows the NBD specification (the NBD project's doc/proto.md of 2026-05, and its extension-ext-header branch for
+//! extended headers), and uses its names. The protocol code does no I/O: [`handshake`], [`request`] and `reply` parse
+//! and encode messages. `negotiation` and `connection` do the socket I/O, `budget` bounds their memory,
+//! [`pflex_common::busy_poll`] saves wake-ups, and [`server`] accepts connections. Client input is never trusted: a
+//! protocol violation closes only that connection.
 //!
-//! Each rule that a server must keep, and the test named after it: docs/nbd.md. Not spoken, and answered as the document
-//! asks: BLOCK_STATUS with a payload, resize.
+//! docs/nbd.md lists each rule for servers and the test named after it. BLOCK_STATUS with a payload and resize are not
+//! supported, and are refused as the specification requires.
 
 pub mod handshake;
 pub mod request;

@@ -1,8 +1,8 @@
 //! Drives the handshake of one connection.
 //!
-//! Bounded in every direction: an option is buffered up to its limit, answers are sent before the next option is looked at
-//! (a client that pipelines LIST and does not read is made to wait by TCP), long lists leave in pieces, and the whole must
-//! end within the handshake's time.
+//! Memory and time are bounded: an option is buffered only up to its size limit, replies are sent before the next
+//! option is parsed (so TCP backpressure stops a client that pipelines LIST without reading), long export lists are
+//! sent in batches, and the handshake timeout covers the whole exchange.
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -12,21 +12,21 @@ use super::handshake::{Agreed, Event, Handshake, Tls};
 use super::wire::Violation;
 use crate::block::{Export, Exports, OpenError};
 
-/// Exports of a list that are put together before they are sent.
+/// The number of exports per batch of LIST replies.
 const LIST_PIECE: usize = 256;
 
 /// How a negotiation ended.
 pub(super) enum Negotiated<B, P> {
-    /// The client left.
+    /// The client disconnected or aborted, or the server is shutting down.
     Left,
-    /// The stream is to become a TLS stream, over which this handshake goes on.
+    /// The caller must upgrade the stream to TLS and continue this handshake on it.
     StartTls(Handshake),
     /// An export was opened.
     Opened(Export<B>, Agreed, P),
 }
 
-/// Negotiates until an export is opened; `begun` is where an earlier stream ended. `admit` gives a place to the connection when it is
-/// about to enter the transmission phase.
+/// Negotiates until an export is opened. `begun` continues a handshake after STARTTLS. `admit` acquires a connection
+/// slot just before the transmission phase.
 pub(super) async fn negotiate<S, E, P>(
     stream: &mut S,
     input: &mut BytesMut,
@@ -90,7 +90,7 @@ where
                 }
             }
             Err(violation) => {
-                // What was answered before it is still sent: it may say why.
+                // Send pending replies first: they may explain why the connection closes.
                 send(stream, &mut output).await?;
                 return Err(violation.into());
             }
@@ -98,7 +98,7 @@ where
     }
 }
 
-/// Sends all of it, also out of what a TLS stream holds.
+/// Writes all of `output`, and flushes the TLS stream's buffer.
 async fn send(stream: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut) -> std::io::Result<()> {
     stream.write_all(output).await?;
     output.clear();

@@ -1,10 +1,12 @@
-//! Replies of the transmission phase, in the form that was agreed on.
+//! Encodes replies of the transmission phase in the negotiated form.
 //!
-//! Simple: a header, and the data of a read. Structured: READ and BLOCK_STATUS are answered in chunks, and so are all errors,
-//! because a chunk can say in words what is wrong; other successes stay simple replies, which are shorter. Extended:
-//! everything in chunks with the longer header. A read is one chunk of data, or several where it has holes and the client
-//! takes fragments; neighbours of one kind go together. No chunk is begun before all of the reply is known, so an error
-//! never comes after data.
+//! - Simple: a header, followed by the data of a read.
+//! - Structured: READ and BLOCK_STATUS use reply chunks, and so do all errors, because a chunk can carry a message.
+//!   Other successes use simple replies, which are shorter.
+//! - Extended: all replies are chunks with the longer header.
+//!
+//! A read is one data chunk, or several chunks if it has holes and the client accepts fragments; adjacent pieces of the
+//! same kind are merged. Encoding starts only when the whole result is known, so an error never follows data.
 
 use std::borrow::Cow;
 
@@ -18,10 +20,10 @@ use super::wire::{
 use crate::block::{Extent, ExtentState, Payload, Piece};
 use crate::buffers::Output;
 
-/// Chunks are cut at multiples of this where data and holes meet, as the document asks.
+/// Boundaries between data and hole chunks are aligned to this, as the specification requires.
 const GRAIN: u64 = 512;
 
-/// Why a request failed: a number for programs, words for people.
+/// Why a request failed: an error code and a human-readable message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
     pub(super) code: ErrorCode,
@@ -34,17 +36,17 @@ impl From<ErrorCode> for Failure {
     }
 }
 
-/// Where a reply goes and how it must look.
+/// The cookie, offset and reply mode needed to answer one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reply {
     pub(super) mode: Mode,
     pub(super) cookie: Cookie,
-    /// The request's, which extended headers repeat.
+    /// The request's offset, which extended headers repeat.
     pub(super) offset: ByteOffset,
 }
 
 impl Reply {
-    /// Success of what has no data.
+    /// Writes a success reply without data.
     pub(super) fn done(self, output: &mut Output) {
         match self.mode {
             Mode::Simple | Mode::Structured => self.simple(output, None),
@@ -52,7 +54,7 @@ impl Reply {
         }
     }
 
-    /// Failure of anything.
+    /// Writes an error reply.
     pub(super) fn failed(self, output: &mut Output, failure: &Failure) {
         if self.mode == Mode::Simple {
             return self.simple(output, Some(failure.code));
@@ -67,7 +69,7 @@ impl Reply {
         output.put(&failure.why.as_bytes()[..end]);
     }
 
-    /// The data of a read; `whole` when it must not be fragmented.
+    /// Writes the reply to a read. `whole` forbids fragmentation (the DF flag).
     pub(super) fn data(self, output: &mut Output, payload: Payload, whole: bool) {
         if self.mode == Mode::Simple {
             self.simple(output, None);
@@ -98,7 +100,7 @@ impl Reply {
         }
     }
 
-    /// Neighbouring pieces of one kind together; a hole gives up the bytes that would break the grain.
+    /// Merges adjacent pieces of the same kind. Hole edges that are not aligned to `GRAIN` become zero data.
     fn runs(self, payload: Payload) -> Vec<Payload> {
         let mut runs: Vec<Payload> = Vec::new();
         let mut add = |piece: Piece| match (runs.last_mut(), piece) {
@@ -136,7 +138,7 @@ impl Reply {
         payload.pieces().for_each(|piece| output.put_bytes(piece));
     }
 
-    /// The answer to a block status request: a chunk for each context, by its id. Each has at least one extent.
+    /// Writes a BLOCK_STATUS reply: one chunk per metadata context. Each context must have at least one extent.
     pub(super) fn extents(self, output: &mut Output, contexts: &[(u32, Vec<Extent>)]) {
         for (nth, (id, extents)) in (1..).zip(contexts) {
             self.context(output, *id, extents, if nth == contexts.len() { chunk::FLAG_DONE } else { 0 });
@@ -162,7 +164,7 @@ impl Reply {
         self.chunk(output, done, chunk::BLOCK_STATUS, 4 + 8 * extents.len() as u32);
         output.put(&id.to_be_bytes());
         for extent in extents {
-            // The lengths add up to no more than the request's, which has 32 bits here.
+            // The cast is safe: the lengths sum to at most the request's length, which has 32 bits in this mode.
             output.put(&(extent.length.0 as u32).to_be_bytes());
             output.put(&flags(extent).to_be_bytes());
         }
@@ -176,7 +178,7 @@ impl Reply {
         output.put(&header);
     }
 
-    /// The header of a chunk.
+    /// Writes the header of a reply chunk.
     fn chunk(self, output: &mut Output, flags: u16, kind: u16, length: u32) {
         let mut header = [0; 32];
         let extended = self.mode == Mode::Extended;
@@ -196,7 +198,7 @@ impl Reply {
     }
 }
 
-/// So many zeros as bytes.
+/// Returns `length` zero bytes as data pieces.
 fn zeros(length: u64) -> impl Iterator<Item = Piece> {
     Payload::of([Piece::Hole(length as usize)]).pieces().map(Piece::Data)
 }

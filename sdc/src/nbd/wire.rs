@@ -1,28 +1,28 @@
-//! The numbers of the protocol, under the document's own names without their `NBD_` prefix. All integers are big-endian.
+//! Protocol constants, named as in the NBD specification without the `NBD_` prefix. All integers are big-endian.
 
 use crate::block::{ExportInfo, IoError};
 
 /// `NBDMAGIC`: the first 8 bytes a server sends.
 pub const INIT_MAGIC: u64 = 0x4e42_444d_4147_4943;
-/// `IHAVEOPT`: follows it in newstyle, and opens every option a client sends.
+/// `IHAVEOPT`: follows `NBDMAGIC` in newstyle, and starts every option that a client sends.
 pub const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054;
-/// Opens every reply to an option.
+/// Starts every reply to an option.
 pub const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
-/// Opens every request.
+/// Starts every request.
 pub const REQUEST_MAGIC: u32 = 0x2560_9513;
-/// Opens a simple reply.
+/// Starts a simple reply.
 pub const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
-/// Opens each chunk of a structured reply.
+/// Starts each chunk of a structured reply.
 pub const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
 
-/// Opens every request once extended headers were agreed on.
+/// Starts every request once extended headers are negotiated.
 pub const EXTENDED_REQUEST_MAGIC: u32 = 0x21e4_1c71;
-/// Opens every reply then.
+/// Starts every reply once extended headers are negotiated.
 pub const EXTENDED_REPLY_MAGIC: u32 = 0x6e8a_278c;
 
-/// Handshake flag of the server and the client flag that answers it.
+/// Server handshake flag and matching client flag: fixed newstyle negotiation.
 pub const FLAG_FIXED_NEWSTYLE: u16 = 1 << 0;
-/// Likewise: no 124 zeros after EXPORT_NAME.
+/// Server handshake flag and matching client flag: omit the 124 zero bytes after EXPORT_NAME.
 pub const FLAG_NO_ZEROES: u16 = 1 << 1;
 
 /// Options of the handshake.
@@ -57,7 +57,7 @@ pub mod rep {
     pub const ERR_EXT_HEADER_REQD: u32 = 0x8000_000a;
 }
 
-/// What INFO and GO can tell of an export.
+/// Types of information about an export in replies to INFO and GO.
 pub mod info {
     #![allow(missing_docs, reason = "the document's names")]
     pub const EXPORT: u16 = 0;
@@ -117,24 +117,24 @@ pub mod chunk {
     pub const ERROR: u16 = 0x8001;
 }
 
-/// The metadata context that tells which parts of an export take space.
+/// The metadata context that reports which parts of an export are allocated.
 pub const BASE_ALLOCATION: &str = "base:allocation";
-/// Its id on every connection.
+/// The context id of `base:allocation` on every connection.
 pub const BASE_ALLOCATION_ID: u32 = 1;
-/// With the name of a snapshot behind it, the context of what differs from that snapshot.
+/// Prefix of the metadata context that reports blocks changed since a snapshot. The snapshot's name follows.
 pub const SINCE: &str = "pflex:since:";
-/// Its id. A connection has one such context at most.
+/// The context id of `pflex:since:`. A connection has at most one such context.
 pub const SINCE_ID: u32 = 2;
-/// Status flags of those contexts.
+/// Status flags of the metadata contexts.
 pub mod state {
     #![allow(missing_docs, reason = "the document's names")]
     pub const HOLE: u32 = 1 << 0;
     pub const ZERO: u32 = 1 << 1;
-    /// Of `pflex:since:`, as in the dirty bitmaps of qemu.
+    /// In `pflex:since:`, marks a changed extent, as in qemu's dirty bitmaps.
     pub const CHANGED: u32 = 1 << 0;
 }
 
-/// What was agreed on for the messages of the transmission phase.
+/// The negotiated message format of the transmission phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
     /// Simple replies only.
@@ -146,24 +146,25 @@ pub enum Mode {
     Extended,
 }
 
-/// The size from which a write needs no read before it: the block of checksums.
+/// The smallest write that needs no read-modify-write: one checksum block.
 pub const PREFERRED_BLOCK_SIZE: u32 = pflex_proto::geometry::BLOCK_SIZE;
-/// The largest payload of a read or write: what the document asks every server to accept.
+/// The largest payload of a read or write: the size that the specification asks every server to accept.
 pub const MAXIMUM_PAYLOAD: u32 = 32 << 20;
-/// The longest option that is looked at: the longest name (4,096 bytes) with a list of requests, many times over.
+/// The longest option that is parsed: many times the longest name (4,096 bytes) plus a list of info requests.
 pub const MAXIMUM_OPTION_LENGTH: u32 = 64 << 10;
-/// The longest option that is skipped and refused; a longer one costs more than a new connection.
+/// The longest option that is skipped and refused. A longer one closes the connection, since reconnecting is cheaper.
 pub const MAXIMUM_SKIPPED_OPTION: u32 = 1 << 20;
-/// Extents of one reply to BLOCK_STATUS: 256 KiB in the longer form. The document allows 2^20; clients ask again anyway.
+/// Maximum extents per BLOCK_STATUS reply: 256 KiB in extended form. The specification allows 2^20, but clients request
+/// the rest anyway.
 pub const MAXIMUM_EXTENTS: usize = 16 << 10;
-/// The longest string the document allows.
+/// The longest string that the specification allows.
 pub const MAXIMUM_STRING: usize = 4096;
 
 /// Error numbers of replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum ErrorCode {
-    /// A change of a read-only export.
+    /// A write to a read-only export, or an operation that the cluster denies.
     Eperm = 1,
     /// The device failed.
     Eio = 5,
@@ -175,12 +176,12 @@ pub enum ErrorCode {
     Eoverflow = 75,
     /// FAST_ZERO that would not be fast.
     Enotsup = 95,
-    /// The export is no longer offered. A server that ends does not say so, it closes: see `connection`.
+    /// The export was withdrawn. Not sent on process shutdown, which just closes the connection: see `connection`.
     Eshutdown = 108,
 }
 
 impl ErrorCode {
-    /// What it means, for people.
+    /// Returns a human-readable description.
     pub const fn text(self) -> &'static str {
         match self {
             Self::Eperm => "not permitted",
@@ -207,8 +208,8 @@ impl From<&IoError> for ErrorCode {
     }
 }
 
-/// The flags of an export. Every connection sees what another one flushed (the cluster is the only cache), hence
-/// CAN_MULTI_CONN.
+/// Returns the transmission flags of an export. CAN_MULTI_CONN is set because the SDC has no cache, so every connection
+/// sees what another one has flushed.
 pub fn transmission_flags(info: &ExportInfo, mode: Mode) -> u16 {
     use transmission::{
         CAN_MULTI_CONN, HAS_FLAGS, READ_ONLY, SEND_CACHE, SEND_DF, SEND_FAST_ZERO, SEND_FLUSH, SEND_FUA, SEND_TRIM,
@@ -223,7 +224,7 @@ pub fn transmission_flags(info: &ExportInfo, mode: Mode) -> u16 {
     if mode == Mode::Simple { flags } else { flags | SEND_DF }
 }
 
-/// What a client may not do; its connection is closed.
+/// A protocol violation by the client, which closes its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// Client flags this server did not offer.
@@ -232,27 +233,28 @@ pub enum Violation {
     /// An option without its magic.
     #[error("an option starts with {0:#018x}, not with its magic")]
     OptionMagic(u64),
-    /// An option longer than any could be.
+    /// An option that is too long even to skip.
     #[error("option {option} has {length} bytes, the limit is {MAXIMUM_SKIPPED_OPTION}")]
     OptionLength {
-        /// Which option.
+        /// The option's number.
         option: u32,
-        /// Its length.
+        /// The length that the option claims.
         length: u32,
     },
-    /// EXPORT_NAME for what cannot be opened, or after extended headers: the option has no error reply.
+    /// EXPORT_NAME for an export that cannot be opened: the option has no error reply.
     #[error("EXPORT_NAME for an export that cannot be opened, or with extended headers")]
     ExportName,
-    /// Bytes behind STARTTLS that came before TLS began: whoever put them there is not the one that the handshake proves.
+    /// Plaintext bytes followed STARTTLS. They may have been injected, since the TLS handshake does not authenticate
+    /// them.
     #[error("bytes came behind STARTTLS, before TLS")]
     PlaintextBeforeTls,
     /// EXPORT_NAME before STARTTLS where that is required: the option has no error reply.
     #[error("EXPORT_NAME without the TLS that is required")]
     TlsRequired,
-    /// A request without its magic: the stream is out of step.
+    /// A request without its magic: the stream is desynchronised.
     #[error("a request starts with {0:#010x}, not with its magic")]
     RequestMagic(u32),
-    /// A payload larger than any may be.
+    /// A payload above the maximum size.
     #[error("a payload of {0} bytes, the limit is {MAXIMUM_PAYLOAD}")]
     PayloadLength(u64),
     /// The peer closed its side in the middle of a message.

@@ -1,4 +1,4 @@
-//! The data of LIST_META_CONTEXT and SET_META_CONTEXT, and which contexts they find.
+//! Parses LIST_META_CONTEXT and SET_META_CONTEXT, and matches their queries to metadata contexts.
 
 use bytes::{Buf, BytesMut};
 use pflex_proto::ids::VolumeId;
@@ -9,35 +9,36 @@ use crate::nbd::wire::{BASE_ALLOCATION, SINCE, option};
 /// The namespace of `base:allocation`.
 const BASE: &str = "base:";
 
-/// A question for metadata contexts of an export.
+/// A request to list or select the metadata contexts of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetaRequest {
     /// The export; empty means the default one.
     pub name: String,
-    /// Whether they are chosen, not only listed.
+    /// `true` for SET_META_CONTEXT, `false` for LIST_META_CONTEXT.
     pub(super) sets: bool,
-    /// Whether `base:allocation` is among them.
+    /// Whether the queries match `base:allocation`.
     pub(super) finds_allocation: bool,
     /// The snapshot that the first query for `pflex:since:` names.
     pub since: Option<String>,
-    /// That snapshot, once the driver has found it.
+    /// The id of that snapshot, once the driver has looked it up.
     pub base: Option<VolumeId>,
 }
 
-/// Parses it: a length and that name, a count and that many queries, nothing behind them. None: malformed.
+/// Parses the option data: a length-prefixed export name, then a count and that many queries, with no trailing bytes.
+/// Returns `None` if the data is malformed.
 ///
-/// Queries in namespaces that are not known, and leaf names that are not, find nothing; so does one in no namespace at all,
-/// which the document allows to refuse, and other servers do not.
+/// A query with an unknown namespace or leaf name matches nothing. So does a query without a namespace: the
+/// specification allows refusing it, but other servers accept it.
 pub(super) fn parse(kind: u32, data: &mut BytesMut) -> Option<MetaRequest> {
     let sets = kind == option::SET_META_CONTEXT;
     let name = counted(data)?;
     let count = data.try_get_u32().ok()?;
-    // Without a query everything is listed, and nothing is set.
+    // With no queries, LIST returns all contexts and SET selects none.
     let mut finds_allocation = count == 0 && !sets;
     let mut since = None;
     for _ in 0..count {
         let query = counted(data)?;
-        // The wildcard is one for lists alone.
+        // The `base:` wildcard is valid only for LIST.
         finds_allocation |= query == BASE_ALLOCATION || (query == BASE && !sets);
         since = since.or_else(|| query.strip_prefix(SINCE).map(str::to_owned));
     }

@@ -1,8 +1,8 @@
-//! The handshake as a state machine: bytes in, bytes and questions out.
+//! The NBD handshake as a state machine: consumes input bytes, and produces output bytes and events for its driver.
 //!
-//! Opening an export may take a while, so the machine asks ([`Event::List`], [`Event::Open`]) and stands still until
-//! it is answered. A client sends no option before the last one was answered, yet may send requests right behind
-//! GO's; these bytes stay in the input.
+//! Opening an export may block, so the state machine emits an event ([`Event::List`], [`Event::Open`]) and pauses until
+//! the driver answers. A client waits for each option's reply before it sends the next, but may pipeline requests right
+//! behind GO; those bytes stay in the input buffer.
 
 mod meta;
 
@@ -25,34 +25,34 @@ const OPTION_HEADER: usize = 16;
 pub enum Event {
     /// Read more input.
     NeedInput,
-    /// Answer with [`Handshake::listed`], as often as there are exports to add, and [`Handshake::list_ends`].
+    /// Call [`Handshake::listed`] for each batch of exports, then [`Handshake::list_ends`].
     List,
     /// Answer with [`Handshake::found`].
     Meta(MetaRequest),
     /// Answer with [`Handshake::opened`].
     Open(OpenRequest),
-    /// Send the output, make the stream a TLS stream, and go on with it.
+    /// Send the output, upgrade the stream to TLS, and continue the handshake.
     StartTls,
     /// Send the output and close.
     Close,
 }
 
-/// Which of the document's modes of TLS (its section "TLS versions" has no other that is safe from downgrades).
+/// The TLS mode, from the specification's section "TLS versions". Its other modes allow downgrade attacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Tls {
     /// NOTLS: STARTTLS is refused.
     #[default]
     No,
-    /// FORCEDTLS: nothing but STARTTLS and ABORT is done before it.
+    /// FORCEDTLS: only STARTTLS and ABORT are accepted until TLS has started.
     Forced,
-    /// It has begun.
+    /// TLS has started.
     Begun,
 }
 
-/// An export a client asked for.
+/// A client's INFO, GO or EXPORT_NAME request for an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenRequest {
-    /// Its name; empty means the default export.
+    /// The export name; empty means the default export.
     pub name: String,
     how: How,
     requests: Vec<u16>,
@@ -72,14 +72,14 @@ impl OpenRequest {
     }
 }
 
-/// What was agreed on.
+/// The options negotiated in the handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Agreed {
     /// The form of requests and replies.
     pub mode: Mode,
-    /// Whether BLOCK_STATUS tells of `base:allocation`.
+    /// Whether BLOCK_STATUS reports `base:allocation`.
     pub allocation: bool,
-    /// The snapshot from which it tells the differences.
+    /// The base snapshot, if BLOCK_STATUS reports `pflex:since:`.
     pub since: Option<VolumeId>,
 }
 
@@ -90,16 +90,16 @@ pub struct Handshake {
     flags_seen: bool,
     no_zeroes: bool,
     mode: Mode,
-    /// The contexts that were chosen, with the canonical name of their export.
+    /// The last successful SET_META_CONTEXT, with the canonical name of its export.
     chosen: Option<MetaRequest>,
     allocation: bool,
     since: Option<VolumeId>,
-    /// Bytes of a refused option that are still to come.
+    /// Remaining bytes of an oversized option, which are discarded.
     skipping: u32,
 }
 
 impl Handshake {
-    /// Begins: writes the server's greeting.
+    /// Starts a handshake and writes the server's greeting.
     pub fn begin(tls: Tls, output: &mut BytesMut) -> Self {
         output.put_u64(INIT_MAGIC);
         output.put_u64(OPTION_MAGIC);
@@ -116,15 +116,15 @@ impl Handshake {
         }
     }
 
-    /// What was agreed on so far; final once an export was opened for transmission.
+    /// Returns the options negotiated so far; final once an export is opened for transmission.
     pub const fn agreed(&self) -> Agreed {
         Agreed { mode: self.mode, allocation: self.allocation, since: self.since }
     }
 
-    /// Works on the input until it needs something.
+    /// Processes input until the driver must act.
     ///
     /// # Errors
-    /// When the client breaks the protocol.
+    /// If the client violates the protocol.
     pub fn advance(&mut self, input: &mut BytesMut, output: &mut BytesMut) -> Result<Event, Violation> {
         if !self.flags_seen {
             let Some(flags) = peek_u32(input, 0) else { return Ok(Event::NeedInput) };
@@ -148,7 +148,7 @@ impl Handshake {
         }
     }
 
-    /// Handles one option; `None` when it is answered already.
+    /// Handles one option. Returns `None` if the reply is already written and the driver need not act.
     fn option(&mut self, kind: u32, data: &mut BytesMut, output: &mut BytesMut) -> Option<Event> {
         match kind {
             option::STARTTLS if data.is_empty() => return self.start_tls(output),
@@ -165,7 +165,7 @@ impl Handshake {
                 // There is no error reply to this option.
                 None => Some(Event::Close),
             },
-            // Data with it is to be ignored.
+            // Any data sent with ABORT must be ignored.
             option::ABORT => {
                 reply(output, kind, rep::ACK, &[]);
                 Some(Event::Close)
@@ -189,10 +189,10 @@ impl Handshake {
             }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => {
                 if kind == option::SET_META_CONTEXT {
-                    // Also one that fails replaces what was chosen before.
+                    // Even a failed SET_META_CONTEXT clears the previous selection.
                     self.chosen = None;
                 }
-                // A list is harmless; other servers give it too.
+                // LIST_META_CONTEXT is allowed without structured replies: it is harmless, and other servers allow it.
                 if self.mode == Mode::Simple && kind == option::SET_META_CONTEXT {
                     refuse(output, kind, rep::ERR_INVALID, "structured replies or extended headers come first");
                     return None;
@@ -214,7 +214,7 @@ impl Handshake {
         }
     }
 
-    /// What was agreed on before TLS may be another's: it is forgotten.
+    /// Handles STARTTLS. Discards the options negotiated in plaintext, which an attacker may have injected.
     fn start_tls(&mut self, output: &mut BytesMut) -> Option<Event> {
         match self.tls {
             Tls::No => refuse(output, option::STARTTLS, rep::ERR_UNSUP, "TLS is not configured"),
@@ -228,7 +228,7 @@ impl Handshake {
         None
     }
 
-    /// Takes one whole option off the input.
+    /// Takes one complete option off the input, or returns `None` if more input is needed.
     fn next_option(
         &mut self,
         input: &mut BytesMut,
@@ -260,7 +260,7 @@ impl Handshake {
         Ok(Some((option, input.split_to(length as usize))))
     }
 
-    /// Answers [`Event::Meta`] with the export that was named.
+    /// Answers [`Event::Meta`], given the result of looking up the export.
     pub fn found(&mut self, request: &MetaRequest, outcome: Result<&ExportInfo, &OpenError>, output: &mut BytesMut) {
         let kind = if request.sets { option::SET_META_CONTEXT } else { option::LIST_META_CONTEXT };
         let export = match outcome {
@@ -290,16 +290,16 @@ impl Handshake {
         }
     }
 
-    /// Ends that answer.
+    /// Ends the answer to [`Event::List`].
     pub fn list_ends(&self, output: &mut BytesMut) {
         reply(output, option::LIST, rep::ACK, &[]);
     }
 
-    /// Answers [`Event::Open`]. After a success of a request that [enters
-    /// transmission](OpenRequest::enters_transmission) the handshake is over.
+    /// Answers [`Event::Open`]. The handshake is complete once a request that [enters
+    /// transmission](OpenRequest::enters_transmission) succeeds.
     ///
     /// # Errors
-    /// When EXPORT_NAME asked for what cannot be opened: the connection must be closed.
+    /// If the export of an EXPORT_NAME request cannot be opened: the connection must be closed.
     pub fn opened(
         &mut self,
         request: &OpenRequest,
@@ -333,7 +333,7 @@ impl Handshake {
         Ok(())
     }
 
-    /// The INFO replies: EXPORT and the size constraints always, name and description when asked for.
+    /// Writes the INFO replies: always EXPORT and BLOCK_SIZE, and NAME and DESCRIPTION if requested.
     fn tell(&self, kind: u32, export: &ExportInfo, requests: &[u16], output: &mut BytesMut) {
         let mut data = BytesMut::new();
         data.put_u16(info::EXPORT);
@@ -359,7 +359,7 @@ impl Handshake {
     }
 }
 
-/// Parses the data of INFO and GO: a length and that name, a count and that many requests, nothing behind them.
+/// Parses the data of INFO and GO: a length-prefixed name, then a count and that many info requests, and nothing more.
 fn open_request(kind: u32, data: &mut BytesMut) -> Option<OpenRequest> {
     let length = data.try_get_u32().ok()? as usize;
     if length > data.len() {
@@ -374,7 +374,7 @@ fn open_request(kind: u32, data: &mut BytesMut) -> Option<OpenRequest> {
     Some(OpenRequest { name, how: if kind == option::GO { How::Go } else { How::Info }, requests })
 }
 
-/// A string as the document defines it: UTF-8 without NUL, at most 4,096 bytes.
+/// Parses a string as the specification defines it: UTF-8 without NUL, at most 4,096 bytes.
 fn string(data: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(data).ok()?;
     (text.len() <= MAXIMUM_STRING && !text.contains('\0')).then(|| text.to_owned())
@@ -388,7 +388,7 @@ fn reply(output: &mut BytesMut, option: u32, kind: u32, data: &[u8]) {
     output.put_slice(data);
 }
 
-/// An error reply, whose data is a text for people.
+/// Writes an error reply with a human-readable message.
 fn refuse(output: &mut BytesMut, option: u32, error: u32, why: &str) {
     let mut end = why.len().min(MAXIMUM_STRING);
     while !why.is_char_boundary(end) {

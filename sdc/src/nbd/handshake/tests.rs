@@ -1,4 +1,4 @@
-//! Each test is named after the rule of the protocol document it checks.
+//! Each test is named after the rule of the NBD specification that it checks.
 
 use pflex_proto::ids::ByteCount;
 use proptest::prelude::*;
@@ -30,7 +30,7 @@ fn go_data(name: &str, requests: &[u16]) -> Vec<u8> {
     data
 }
 
-/// A handshake with one export, `demo`, whose questions are answered.
+/// Drives a handshake against a server with one export, `demo`.
 struct Conversation {
     handshake: Handshake,
     input: BytesMut,
@@ -38,7 +38,7 @@ struct Conversation {
 }
 
 impl Conversation {
-    /// After the greeting and the client's flags.
+    /// Starts a handshake and advances it past the greeting and the client's flags.
     fn with_flags(flags: u16) -> Self {
         Self::with_tls(Tls::No, flags)
     }
@@ -55,7 +55,7 @@ impl Conversation {
         Self::with_flags(FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES)
     }
 
-    /// Sends bytes and answers questions; the last event, and what the server sent.
+    /// Sends bytes and answers the resulting events. Returns the last event and the server's output.
     fn send(&mut self, bytes: &[u8]) -> Result<(Event, Vec<u8>), Violation> {
         self.input.extend_from_slice(bytes);
         loop {
@@ -236,7 +236,7 @@ fn an_option_that_is_too_long_is_skipped_and_the_next_one_is_parsed() {
     let (_, answer) = talk.send(&[&long[..], &option_bytes(option::LIST, &[])].concat()).unwrap();
     assert_eq!(kinds(&replies(option::GO, &answer[..20 + 22])), [rep::ERR_TOO_BIG]);
     assert_eq!(kinds(&replies(option::LIST, &answer[20 + 22..])), [rep::SERVER, rep::ACK]);
-    // In pieces too; a name that long cannot be answered at all.
+    // Also when the option arrives in pieces. An oversized EXPORT_NAME has no error reply.
     talk.send(&long[..1000]).unwrap();
     talk.send(&long[1000..]).unwrap();
     assert_eq!(kinds(&talk.ask(option::LIST, &[])), [rep::SERVER, rep::ACK]);
@@ -261,7 +261,7 @@ fn structured() -> Conversation {
     talk
 }
 
-/// The contexts an answer names; it must end with ACK.
+/// Returns the metadata contexts in a reply, which must end with ACK.
 fn contexts(told: &[(u32, Vec<u8>)]) -> Vec<(u32, String)> {
     let (last, named) = told.split_last().unwrap();
     assert_eq!(*last, (rep::ACK, vec![]));

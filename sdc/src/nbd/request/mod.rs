@@ -1,7 +1,7 @@
 //! Requests of the transmission phase: 28 bytes (32 with extended headers), and the payload of a write.
 //!
-//! Parsing and checking are one step: what comes out is either a command that fits the export or the error the client
-//! gets for it. Only what leaves the stream out of step is a [`Violation`].
+//! Parsing also validates: the result is either a command that is valid for the export, or the error code to reply
+//! with. Only input that desynchronises the stream is a [`Violation`].
 
 use bytes::{Buf, Bytes, BytesMut};
 use pflex_proto::ids::{ByteCount, ByteOffset};
@@ -13,42 +13,42 @@ use super::wire::{
 };
 use crate::block::{ByteRange, Durability, ExportInfo, ZeroOptions};
 
-/// Magic, flags, type, cookie, offset, length of 32 bits.
+/// Size of a request header: magic, flags, type, cookie, offset and a 32-bit length.
 pub const HEADER_SIZE: usize = 28;
-/// The same with a length of 64 bits.
+/// Size of an extended request header, which has a 64-bit length.
 pub const EXTENDED_HEADER_SIZE: usize = 32;
-/// Bytes of an extent in a reply, at most.
+/// Maximum encoded size of one extent in a reply.
 const EXTENT_SIZE: usize = 16;
 
-/// The client's name of a request, returned with its reply.
+/// The client's identifier for a request, echoed in the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cookie(pub u64);
 
-/// A request that fits the export it was sent to.
+/// A request that is valid for the export that it was sent to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Read a range.
     Read(ByteRange),
     /// Write bytes at an offset.
     Write(ByteOffset, Bytes, Durability),
-    /// Make what was answered durable.
+    /// Make all acknowledged writes durable.
     Flush,
-    /// Drop a range.
+    /// Discard a range.
     Trim(ByteRange, Durability),
     /// Zero a range.
     WriteZeroes(ByteRange, ZeroOptions),
     /// A range will be read soon.
     Cache(ByteRange),
-    /// Which parts of a range take space: so many extents at most.
+    /// Report the block status of a range in at most this many extents.
     BlockStatus(ByteRange, usize),
     /// Nothing to do (a length of 0): answered with success.
     Nothing,
-    /// Finish what runs, then close.
+    /// Finish the running requests, then close.
     Disconnect,
 }
 
 impl Command {
-    /// Bytes held in memory while it runs.
+    /// Returns the bytes of buffer memory that the command needs while it runs.
     pub fn weight(&self) -> usize {
         match self {
             Self::Read(range) => range.length.0 as usize,
@@ -64,36 +64,36 @@ impl Command {
     }
 }
 
-/// What the reply brings.
+/// The kind of reply that a request expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Whether it was done.
+    /// Only success or an error.
     Status,
-    /// Data.
+    /// The data of a read.
     Data {
-        /// How many bytes.
+        /// The requested length in bytes.
         length: usize,
-        /// In one chunk.
+        /// Whether the data must be sent in one chunk (the DF flag).
         whole: bool,
     },
-    /// Extents.
+    /// The extents of a block status request.
     Extents,
 }
 
-/// A request off the wire.
+/// A parsed request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Its name.
+    /// The client's identifier for the request.
     pub cookie: Cookie,
-    /// Where it starts, as sent.
+    /// The offset as sent by the client.
     pub offset: ByteOffset,
-    /// How it is answered.
+    /// The kind of reply that the request expects.
     pub answer: Answer,
-    /// What to do, or what is wrong with it.
+    /// The validated command, or the error code to reply with.
     pub command: Result<Command, ErrorCode>,
 }
 
-/// What a look at the input gives.
+/// The result of one call to [`parse`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Parsed {
     /// A whole request, taken off the input.
@@ -111,7 +111,7 @@ struct Header {
     length: u64,
 }
 
-/// Bytes of a header.
+/// Returns the size of a request header in this mode.
 pub const fn header_size(mode: Mode) -> usize {
     match mode {
         Mode::Simple | Mode::Structured => HEADER_SIZE,
@@ -122,10 +122,10 @@ pub const fn header_size(mode: Mode) -> usize {
 /// Takes one request off the input.
 ///
 /// # Errors
-/// When the stream is out of step or a payload is larger than allowed.
+/// If the magic is wrong or the payload exceeds the limit.
 pub fn parse(input: &mut BytesMut, export: &ExportInfo, agreed: Agreed) -> Result<Parsed, Violation> {
     let size = header_size(agreed.mode);
-    // A wrong magic is refused as soon as it is there: garbage need not be waited for.
+    // Check the magic as soon as it arrives, without waiting for the rest of a garbage header.
     if let Some(magic) = input.first_chunk::<4>() {
         check_magic(u32::from_be_bytes(*magic), agreed.mode)?;
     }
@@ -137,8 +137,8 @@ pub fn parse(input: &mut BytesMut, export: &ExportInfo, agreed: Agreed) -> Resul
 
     let has_payload = match agreed.mode {
         Mode::Simple | Mode::Structured => kind == command::WRITE,
-        // A write always has one, also without the flag that the extension asks for: QEMU's client forgets it, and its
-        // server takes such a write as it is meant.
+        // A write always has a payload, even without the flag that the extension requires: QEMU's client omits the
+        // flag, and QEMU's server accepts that.
         Mode::Extended => flags & command_flag::PAYLOAD_LEN != 0 || kind == command::WRITE,
     };
     let payload_length = if has_payload { length } else { 0 };
@@ -167,10 +167,10 @@ const fn check_magic(magic: u32, mode: Mode) -> Result<(), Violation> {
     }
 }
 
-/// The flags that a command may have, none where the command is unknown.
+/// Returns the flags allowed for a command, or `None` if the command is unknown.
 const fn allowed_flags(kind: u16, agreed: Agreed) -> Option<u16> {
     let own = match kind {
-        // Whether fragments are taken can only be said where there could be any.
+        // DF is valid only in modes that can fragment a reply.
         command::READ if !matches!(agreed.mode, Mode::Simple) => command_flag::DF,
         command::WRITE if matches!(agreed.mode, Mode::Extended) => command_flag::PAYLOAD_LEN,
         command::WRITE_ZEROES => command_flag::NO_HOLE | command_flag::FAST_ZERO,
@@ -178,14 +178,14 @@ const fn allowed_flags(kind: u16, agreed: Agreed) -> Option<u16> {
         command::READ | command::WRITE | command::TRIM | command::FLUSH | command::CACHE => 0,
         _unknown => return None,
     };
-    // FUA is valid with every command and means nothing where nothing is changed.
+    // FUA is valid with every command, and is ignored by those that do not write.
     Some(own | command_flag::FUA)
 }
 
-/// Checks flags, rights and range, and makes the command.
+/// Validates flags, write permission and range, and builds the command.
 fn check(header: &Header, payload: Bytes, export: &ExportInfo, agreed: Agreed) -> Result<Command, ErrorCode> {
     let Header { flags, kind, offset, length } = *header;
-    // There is no reply to it, hence no error either.
+    // DISC has no reply, so it cannot fail.
     if kind == command::DISC {
         return Ok(Command::Disconnect);
     }
@@ -206,11 +206,11 @@ fn check(header: &Header, payload: Bytes, export: &ExportInfo, agreed: Agreed) -
         return Err(beyond_end);
     }
     if kind == command::READ && length > u64::from(MAXIMUM_PAYLOAD) {
-        // EOVERFLOW is for clients that know of DF.
+        // EOVERFLOW is only for clients that negotiated structured replies, and so know DF.
         return Err(if agreed.mode == Mode::Simple { ErrorCode::Einval } else { ErrorCode::Eoverflow });
     }
     if length == 0 {
-        // Extents of nothing cannot be told: a reply has one at least, of at least a byte.
+        // A BLOCK_STATUS reply needs at least one non-empty extent, so an empty range is invalid.
         return if kind == command::BLOCK_STATUS { Err(ErrorCode::Einval) } else { Ok(Command::Nothing) };
     }
     let range = ByteRange::new(offset, length);
@@ -234,7 +234,7 @@ fn check(header: &Header, payload: Bytes, export: &ExportInfo, agreed: Agreed) -
     })
 }
 
-/// The bytes of a request header, for tests and clients.
+/// Encodes a request header, for tests and clients.
 pub fn encode_header(
     kind: u16,
     flags: u16,
@@ -252,7 +252,7 @@ pub fn encode_header(
     header
 }
 
-/// The same with extended headers.
+/// Encodes an extended request header, for tests and clients.
 pub fn encode_extended_header(
     kind: u16,
     flags: u16,

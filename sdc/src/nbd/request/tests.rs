@@ -1,4 +1,4 @@
-//! Each test is named after the rule of the protocol document it checks.
+//! Each test is named after the rule of the NBD specification that it checks.
 
 use proptest::prelude::*;
 

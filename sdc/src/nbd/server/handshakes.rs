@@ -1,14 +1,14 @@
-//! Connections that are in their handshake: bounded apart from the others, and the oldest makes room for a new one.
+//! Limits concurrent handshakes separately from established connections. At the limit, the oldest handshake is evicted.
 //!
-//! An honest handshake takes milliseconds. Whoever opens thousands of connections and says nothing pushes out their own
-//! old ones, not those who are past it and hardly those who are in the middle of it.
+//! A legitimate handshake takes milliseconds. So a flood of idle connections mostly evicts its own older connections,
+//! rarely a legitimate handshake, and never an established connection.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
-/// All of them, the oldest first.
+/// The handshakes in progress, oldest first.
 #[derive(Clone, Debug)]
 pub(super) struct Handshakes {
     open: Arc<Mutex<Open>>,
@@ -21,7 +21,7 @@ struct Open {
     queue: VecDeque<(u64, CancellationToken)>,
 }
 
-/// One of them.
+/// The slot of one handshake in progress. Released on drop.
 #[derive(Debug)]
 pub(super) struct Place {
     all: Handshakes,
@@ -34,7 +34,7 @@ impl Handshakes {
         Self { open: Arc::default(), most: most.max(1) }
     }
 
-    /// Takes a place, if need be the oldest one.
+    /// Takes a slot, evicting the oldest handshake if none is free.
     pub(super) fn enter(&self) -> Place {
         let mut open = self.open();
         if open.queue.len() >= self.most
@@ -48,7 +48,7 @@ impl Handshakes {
         Place { all: self.clone(), number, evicted }
     }
 
-    /// How many there are.
+    /// Returns the number of handshakes in progress.
     pub(super) fn count(&self) -> usize {
         self.open().queue.len()
     }
@@ -59,15 +59,15 @@ impl Handshakes {
 }
 
 impl Place {
-    /// Cancelled when it was taken away.
+    /// Returns a token that is cancelled when this handshake is evicted.
     pub(super) fn evicted(&self) -> CancellationToken {
         self.evicted.clone()
     }
 
-    /// The handshake is over.
+    /// Releases the slot. Idempotent.
     pub(super) fn leave(&self) {
         let mut open = self.all.open();
-        // Numbers rise along the queue.
+        // The queue is sorted by number.
         if let Ok(at) = open.queue.binary_search_by_key(&self.number, |(number, _)| *number) {
             open.queue.remove(at);
         }

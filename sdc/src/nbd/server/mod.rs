@@ -1,4 +1,4 @@
-//! Accepts connections on TCP and unix sockets and gives each its task.
+//! Accepts connections on TCP and unix sockets, and spawns a task for each.
 
 mod handshakes;
 
@@ -22,36 +22,36 @@ use super::budget::{Budget, STALL};
 use super::connection::{self, ConnectionError, Service};
 use crate::block::Exports;
 
-/// How long a listener rests after a failed accept: it fails again at once while the process is out of descriptors.
+/// Delay after a failed accept, which would fail again immediately while the process is out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// A silent peer is probed after this time, so that the connections of dead machines go away.
+/// Idle time before TCP keepalive probes start, so that connections from dead hosts are closed.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// The bounds of a server.
+/// The limits and timeouts of an NBD server.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerLimits {
-    /// Connections past their handshake at the same time, over all listeners; further ones are closed at once.
+    /// Maximum established connections across all listeners. Further connections are closed immediately.
     pub max_connections: usize,
-    /// Connections in their handshake at the same time; one more ends the oldest of them.
+    /// Maximum concurrent handshakes. A further connection evicts the oldest handshake.
     pub max_handshakes: usize,
-    /// Bytes that all connections together hold for requests and replies, beyond 1 MiB for each of them.
+    /// Buffer memory shared by all connections for requests and replies, in addition to 1 MiB per connection.
     pub max_bytes: usize,
-    /// A client that holds some of these bytes, while others wait for them, is closed when it hardly moves for this time.
+    /// A client is disconnected if it makes too little progress for this long while others wait for its buffer memory.
     pub stall_timeout: Duration,
-    /// How long the next request of a client that has all its answers is looked for before its task sleeps; zero is never.
+    /// How long to poll for the next request once all of a client's requests are answered. Zero disables busy polling.
     pub busy_poll: Duration,
     /// Time a client has from connecting to the end of its handshake.
     pub handshake_timeout: Duration,
-    /// Time that running requests have to finish after shutdown was asked for.
+    /// Time that running requests get to finish after shutdown begins.
     pub drain_timeout: Duration,
-    /// By TCP only the user who runs this process is served, and root: the host may have other users.
+    /// Accept TCP connections only from this process's user and root, because the host may have other users.
     pub own_user_only: bool,
 }
 
 impl Default for ServerLimits {
-    /// 256 connections and as many handshakes: together within the usual 1,024 descriptors. 512 MiB: sixteen of the largest
-    /// requests at once. 15 s: a person at `nbdsh` is not served.
-    /// 100 us: twice what a client takes between two requests in a virtual machine.
+    /// 256 connections and 256 handshakes together stay within the usual limit of 1,024 file descriptors. 512 MiB holds
+    /// sixteen maximum-size requests. The 15 s handshake timeout is too short for typing options into `nbdsh`. Busy
+    /// polling for 100 us covers twice a client's gap between two requests in a virtual machine.
     fn default() -> Self {
         Self {
             max_connections: 256,
@@ -98,7 +98,7 @@ impl<E> Clone for NbdServer<E> {
     }
 }
 
-/// What TCP and unix listeners have alike.
+/// The common interface of TCP and unix listeners.
 trait Accept: Send + Sync {
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
@@ -106,7 +106,7 @@ trait Accept: Send + Sync {
     fn accept_one(&self) -> impl Future<Output = io::Result<(Self::Stream, String)>> + Send;
 }
 
-/// A TCP port, for everybody who reaches it or for its own user.
+/// A TCP listener that optionally accepts only this process's user and root.
 struct TcpPort {
     listener: TcpListener,
     own_user_only: bool,
@@ -123,7 +123,7 @@ impl Accept for TcpPort {
             }
             warn!(%peer, "NBD connection refused: another user's; `nbd_own_user_only` says whom this port serves");
         };
-        // Both fail only on a connection that has ended already; serving it will notice.
+        // These calls fail only on a closed connection, which the connection's task will notice.
         let _ = stream.set_nodelay(true);
         let probes = socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3);
         let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&probes);
@@ -152,24 +152,24 @@ impl<E: Exports> NbdServer<E> {
         }
     }
 
-    /// Requires TLS of every client that comes by TCP. Who may open the unix socket is decided by its file.
+    /// Requires TLS on all TCP connections. Access to the unix socket is controlled by its file permissions.
     #[must_use]
     pub fn with_tls(self, config: Arc<ServerConfig>) -> Self {
         Self { tls: Some(config.into()), ..self }
     }
 
-    /// Connections being served now, those in their handshake too.
+    /// Returns the number of open connections, including those still in the handshake.
     pub fn connections(&self) -> usize {
         self.limits.max_connections - self.places.available_permits() + self.handshakes.count()
     }
 
-    /// Serves TCP connections until `shutdown`, and then until what runs has finished or the drain time is over.
+    /// Serves TCP connections until `shutdown`, then waits up to the drain timeout for running requests.
     pub async fn serve_tcp(self, listener: TcpListener, shutdown: CancellationToken) {
         let port = TcpPort { listener, own_user_only: self.limits.own_user_only };
         self.serve(port, shutdown).await;
     }
 
-    /// The same for a unix socket, without TLS.
+    /// Like [`Self::serve_tcp`] for a unix socket, without TLS.
     pub async fn serve_unix(self, listener: UnixListener, shutdown: CancellationToken) {
         Self { tls: None, ..self }.serve(listener, shutdown).await;
     }
@@ -208,7 +208,7 @@ impl<E: Exports> NbdServer<E> {
         let evicted = handshake.evicted();
         let admit = move || {
             let place = Arc::clone(&places).try_acquire_owned().ok()?;
-            // From here on it counts among the others.
+            // The connection counts against `max_connections` from here on.
             handshake.leave();
             Some(place)
         };
@@ -229,7 +229,7 @@ impl<E: Exports> NbdServer<E> {
                 match serving.await {
                     Ok(()) => debug!("connection closed"),
                     Err(ConnectionError::Socket(error)) => debug!(%error, "connection lost"),
-                    // Many at once under an attack: one line each would be another one.
+                    // Debug level: under a connection flood, one warning each would flood the log as well.
                     Err(error @ (ConnectionError::HandshakeTimeout(_) | ConnectionError::HandshakeEvicted)) => {
                         debug!(%error, "connection closed");
                     }
