@@ -1,7 +1,7 @@
 //! Fixed little-endian encoding for frames and journals: no schema, no copies, every length checked before it is used.
 //!
-//! A type's encoding is the concatenation of its fields' in the order written at the struct. Lists carry a `u32` count
-//! and a bound; a count above the bound is an error before anything is allocated.
+//! A struct is encoded as the concatenation of its fields, in the order given to `wire_fields!`. A list is prefixed
+//! with a `u32` count; a count above the list's limit is an error before anything is allocated.
 
 use crate::ids::{
     ChunkId, ChunkIndex, ClusterGeneration, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, Incarnation, KeyId,
@@ -12,7 +12,7 @@ use crate::ids::{
 /// The most elements any encoded list may claim; callers bound theirs further.
 pub const MAX_LIST: usize = 1 << 20;
 
-/// Why bytes are not what they should be.
+/// Why bytes cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Fewer bytes than the type needs.
@@ -26,23 +26,23 @@ pub enum CodecError {
     /// Bytes left over after the last field.
     #[error("{extra} bytes too many")]
     TrailingBytes {
-        /// How many.
+        /// The number of leftover bytes.
         extra: usize,
     },
     /// A list or string longer than allowed.
     #[error("a list of {count} where at most {limit} are allowed")]
     TooLong {
-        /// What it claimed.
+        /// The length that the input claims.
         count: usize,
         /// The bound.
         limit: usize,
     },
-    /// A number that names no variant.
+    /// An enum tag or other value that is invalid for its type.
     #[error("{value} is no {what}")]
     BadTag {
-        /// The enum.
+        /// The name of the type.
         what: &'static str,
-        /// The number.
+        /// The invalid value.
         value: u64,
     },
 }
@@ -55,7 +55,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Over all of `bytes`.
+    /// Creates a reader at the start of `bytes`.
     pub const fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, at: 0 }
     }
@@ -77,7 +77,7 @@ impl<'a> Reader<'a> {
     /// The next value.
     ///
     /// # Errors
-    /// What the type's own decoding finds.
+    /// The decoding error of `T`.
     pub fn get<T: Wire>(&mut self) -> Result<T, CodecError> {
         T::decode(self)
     }
@@ -85,13 +85,13 @@ impl<'a> Reader<'a> {
     /// A list of at most `limit` elements.
     ///
     /// # Errors
-    /// [`CodecError::TooLong`], or an element's own.
+    /// [`CodecError::TooLong`], or the decoding error of an element.
     pub fn list<T: Wire>(&mut self, limit: usize) -> Result<Vec<T>, CodecError> {
         let count = self.get::<u32>()? as usize;
         if count > limit {
             return Err(CodecError::TooLong { count, limit });
         }
-        // A count within the limit may still lie about the bytes that follow: grow as they arrive.
+        // Even a count within the limit may exceed the input, so cap the allocation by the remaining bytes.
         let mut items = Vec::with_capacity(count.min(self.remaining()));
         for _ in 0..count {
             items.push(T::decode(self)?);
@@ -127,7 +127,7 @@ pub trait Wire: Sized {
     /// When the bytes are not such a value.
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError>;
 
-    /// The encoding in a vector of its own.
+    /// Returns the encoding in a new vector.
     fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
         self.encode(&mut out);
@@ -137,7 +137,7 @@ pub trait Wire: Sized {
     /// Decodes a value that must fill `bytes` exactly.
     ///
     /// # Errors
-    /// When it does not.
+    /// If decoding fails or bytes are left over.
     fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut reader = Reader::new(bytes);
         let value = Self::decode(&mut reader)?;

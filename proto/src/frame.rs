@@ -12,32 +12,32 @@
 //! 28 header_crc   u32  CRC32C of bytes 0..28
 //! ```
 //!
-//! The payload is covered by the block checksums that the body carries, so it is summed once and not again for the
-//! envelope. A frame that fails any check ends its connection: after it nothing in the stream can be trusted.
+//! The payload is covered by the block checksums in the body, so the frame does not checksum it again. A frame that
+//! fails any check closes its connection, because the rest of the stream cannot be trusted.
 //!
-//! A trace context says which request a frame works for. Only peers that speak [`TRACES_SINCE`] are sent one. No MAC covers
-//! it: it decides nothing.
+//! A trace context links a frame to the client request that caused it. It is sent only to peers that support
+//! [`TRACES_SINCE`]. No MAC covers it, because it affects only telemetry.
 
 use crate::codec::{CodecError, Wire};
 
 /// Bytes of a header.
 pub const HEADER_SIZE: usize = 32;
-/// Body limit: the version list of a full placement group fits, nothing absurd does.
+/// Maximum body size: enough for the chunk version list of a full placement group.
 pub const MAX_BODY: u32 = 4 << 20;
 /// Payload limit: one chunk.
 pub const MAX_PAYLOAD: u32 = 1 << 20;
-/// The version this code writes; it reads this one only, there is no older.
+/// The frame format version. No other version exists, and none is accepted.
 pub const FRAME_VERSION: u8 = 1;
 const MAGIC: [u8; 4] = *b"PFX1";
 
-/// A trace context as it travels; the sender's telemetry makes it and the receiver's reads it.
+/// An encoded trace context. Opaque here: the telemetry code encodes and decodes it.
 pub type TraceBytes = [u8; 25];
-/// The first version of the data protocol (`data::PROTOCOL_VERSION`) whose speakers know trace contexts.
+/// The first data protocol version (`data::PROTOCOL_VERSION`) that supports trace contexts.
 pub const TRACES_SINCE: u16 = 2;
-/// The body begins with [`TraceBytes`].
+/// Header flag: the body begins with [`TraceBytes`].
 const HAS_TRACE: u16 = 1;
 
-/// What a frame's body is.
+/// The message type of a frame's body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum FrameKind {
@@ -51,9 +51,9 @@ pub enum FrameKind {
     SessionOpened = 4,
     /// `data::ReadRequest`.
     Read = 5,
-    /// `data::ReadReply`, payload the data.
+    /// `data::ReadReply`, with the data as payload.
     ReadReply = 6,
-    /// `data::WriteRequest`, payload the data.
+    /// `data::WriteRequest`, with the data as payload.
     Write = 7,
     /// `data::WriteReply`.
     WriteReply = 8,
@@ -61,7 +61,7 @@ pub enum FrameKind {
     Flush = 9,
     /// `data::FlushReply`.
     FlushReply = 10,
-    /// `data::Refusal`, the other answer to any request.
+    /// `data::Refusal`, the error reply to any request.
     Refusal = 11,
     /// `data::AllocationRequest`.
     Allocation = 12,
@@ -69,7 +69,7 @@ pub enum FrameKind {
     AllocationReply = 13,
     /// `data::WithToken` of a `ReadRequest`.
     ReadWithToken = 14,
-    /// `data::WithToken` of a `WriteRequest`, payload the data.
+    /// `data::WithToken` of a `WriteRequest`, with the data as payload.
     WriteWithToken = 15,
     /// `data::WithToken` of an `AllocationRequest`.
     AllocationWithToken = 16,
@@ -81,11 +81,11 @@ pub enum FrameKind {
     Changes = 19,
     /// `data::WithToken` of a `ChangesRequest`.
     ChangesWithToken = 20,
-    /// A message between two copies of a placement group; the SDS defines it.
+    /// A message between two replicas of a placement group; the SDS defines its format.
     Replication = 32,
     /// A lease request or grant between two SDSs; the SDS defines it.
     Lease = 33,
-    /// `data::CopyRequest`, payload the data; answered by a `WriteReply`.
+    /// `data::CopyRequest`, with the data as payload; answered by a `WriteReply`.
     Copy = 34,
 }
 
@@ -123,26 +123,26 @@ impl FrameKind {
 /// Why a frame cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Not our protocol.
+    /// The magic is wrong: the peer speaks another protocol.
     #[error("not a pflex data-plane frame (magic {found:02x?})")]
     BadMagic {
         /// The first four bytes.
         found: [u8; 4],
     },
-    /// Damaged, or of another sender.
+    /// The header or body fails its checksum.
     #[error("{part} checksum is {found:08x}, computed {computed:08x}")]
     BadChecksum {
         /// "header" or "body".
         part: &'static str,
-        /// As sent.
+        /// The checksum in the frame.
         found: u32,
-        /// As computed here.
+        /// The checksum computed from the received bytes.
         computed: u32,
     },
-    /// A peer of another release.
+    /// The frame format version is not supported.
     #[error("frame version {found}, this side speaks {FRAME_VERSION}")]
     BadVersion {
-        /// As sent.
+        /// The version in the frame.
         found: u8,
     },
     /// A kind or flag this side does not know.
@@ -153,7 +153,7 @@ pub enum FrameError {
         /// The flags.
         flags: u16,
     },
-    /// Longer than any honest frame.
+    /// The body or payload exceeds its size limit.
     #[error("a {part} of {length} bytes, at most {limit} are allowed")]
     TooLarge {
         /// "body" or "payload".
@@ -168,7 +168,7 @@ pub enum FrameError {
     BadBody {
         /// The frame's kind.
         kind: FrameKind,
-        /// What is wrong with it.
+        /// The decoding error.
         #[source]
         source: CodecError,
     },
@@ -193,7 +193,7 @@ impl FrameHeader {
     /// Parses and checks a header.
     ///
     /// # Errors
-    /// See [`FrameError`]; the connection cannot go on.
+    /// See [`FrameError`]; the connection must be closed.
     pub fn parse(bytes: &[u8; HEADER_SIZE]) -> Result<Self, FrameError> {
         let magic = four(bytes, 0);
         if magic != MAGIC {
@@ -239,7 +239,7 @@ impl FrameHeader {
         Ok(())
     }
 
-    /// The trace context at the body's beginning, if there is one. The message is what comes after it.
+    /// Returns the trace context at the start of the body, if there is one. The message follows it.
     pub fn trace(&self, body: &[u8]) -> Option<TraceBytes> {
         body.first_chunk().copied().filter(|_| self.has_trace)
     }
@@ -267,8 +267,8 @@ pub fn encode_frame(kind: FrameKind, request_id: u64, message: &impl Wire, paylo
     encode_frame_with(kind, request_id, payload_len, out, |_, body| message.encode(body));
 }
 
-/// Like [`encode_frame`] with the body written by `write_body`, which is shown the header's first 24 bytes (a MAC
-/// covers them; see `token::SessionKey`) with the body length still zero, and the buffer to append to.
+/// Like [`encode_frame`], but `write_body` appends the body. It receives the header's first 24 bytes with the body
+/// length still zero (the bytes that a MAC covers; see `token::SessionKey`), and the output buffer.
 ///
 /// # Panics
 /// As [`encode_frame`].
@@ -318,11 +318,11 @@ pub fn encode_traced_frame(
     out[start..body].copy_from_slice(&header);
 }
 
-/// The part of a header that a request's MAC covers.
+/// The number of leading header bytes that a request's MAC covers.
 pub const MAC_HEADER_SIZE: usize = 24;
 
-/// The first 24 bytes of a received header as its MAC was made over them: with the body length zero, because the
-/// sender made the MAC before the body was complete (the MAC's own length check covers it).
+/// Returns the header bytes that a received request's MAC covers. The body length is zeroed, because the sender
+/// computes the MAC before the body is complete. The MAC covers the whole body, and so implicitly its length.
 pub fn mac_header(header: &[u8; HEADER_SIZE]) -> [u8; MAC_HEADER_SIZE] {
     let mut part: [u8; MAC_HEADER_SIZE] = header[..MAC_HEADER_SIZE].try_into().expect("24 of 32 bytes");
     part[8..12].fill(0);

@@ -1,4 +1,4 @@
-//! Sizes that disk, wire and placement share, and where a byte of a volume lives.
+//! The sizes that disk format, wire protocol and placement share, and the mapping from bytes to chunks and PGs.
 
 use crate::ids::{ByteOffset, ChunkIndex, PgIndex, VtreeId};
 
@@ -11,8 +11,8 @@ pub const BLOCKS_PER_CHUNK: u32 = CHUNK_SIZE / BLOCK_SIZE;
 
 /// The placement group of a chunk: `mix(vtree, chunk) & (count - 1)`.
 ///
-/// `mix` is the finaliser of MurmurHash3 over both numbers (Appleby, public domain): every input bit reaches every
-/// output bit, so neighbouring chunks of one volume spread over all groups. This function is part of the format:
+/// `mix` is the finaliser of MurmurHash3 over both numbers (Appleby, public domain): every input bit affects every
+/// output bit, so neighbouring chunks of one volume spread over all PGs. This function is part of the on-disk format:
 /// changing it moves every chunk.
 ///
 /// `pg_count` is a power of two, at least 1.
@@ -31,7 +31,7 @@ const fn fmix64(mut k: u64) -> u64 {
     k ^ (k >> 33)
 }
 
-/// The chunk a byte of a volume lies in, and where in that chunk.
+/// Returns the chunk that contains a byte of a volume, and the byte's offset within that chunk.
 pub const fn locate(offset: ByteOffset) -> (ChunkIndex, u32) {
     (ChunkIndex(offset.0 / CHUNK_SIZE as u64), (offset.0 % CHUNK_SIZE as u64) as u32)
 }
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn placement_is_part_of_the_format() {
-        // These values are on disks: a change here is a change of format.
+        // Stored data depends on this mapping, so changing it changes the on-disk format.
         assert_eq!(pg_of(VtreeId(1), ChunkIndex(0), 1024), PgIndex(pg_of(VtreeId(1), ChunkIndex(0), 1 << 31).0 & 1023));
         let spread: std::collections::BTreeSet<_> = (0..1024).map(|c| pg_of(VtreeId(7), ChunkIndex(c), 64)).collect();
         assert_eq!(spread.len(), 64, "1,024 neighbouring chunks reach all 64 groups");

@@ -1,6 +1,6 @@
-//! Every id, epoch, sequence, offset and count of the system as its own type, so that no signature has two bare `u64`.
+//! Newtypes for every id, epoch, sequence number, offset and count, so that no signature takes two bare `u64`s.
 //!
-//! The numbers are assigned by the MDM's Raft group and never reused. All of them travel as
+//! The ids of cluster objects are assigned by the MDM's Raft group and never reused. All numbers are encoded as
 //! little-endian integers in frames (see `codec`) and as plain integers in protobuf.
 
 use std::fmt;
@@ -15,7 +15,7 @@ macro_rules! id {
         pub struct $name(pub $raw);
 
         impl $name {
-            /// The bare number, for an encoder or a message to a person.
+            /// Returns the raw number, for encoding or display.
             pub const fn get(self) -> $raw {
                 self.0
             }
@@ -23,7 +23,8 @@ macro_rules! id {
             /// The id or count after this one.
             ///
             /// # Panics
-            /// Never in practice: at one a nanosecond 2^64 takes 584 years, and 32-bit ids are counted by `limits`.
+            /// On overflow, which cannot happen in practice: 2^64 nanoseconds are 584 years, and cluster limits bound
+            /// 32-bit ids.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect("an id space is never exhausted"))
@@ -69,25 +70,25 @@ id!(/// A volume.
 id!(/// A tree of volumes that share chunks (a volume and its snapshots). Placement hashes this, so clones stay where
     /// their origin is. Without snapshots it equals the volume id.
     VtreeId(u64));
-id!(/// A layer of a vtree: who wrote a chunk's blocks. 0 is the base layer; snapshots add layers.
+id!(/// A layer of a volume tree: the blocks written between two snapshots. 0 is the base layer.
     LayerId(u32));
 id!(/// A placement group's number inside its pool.
     PgIndex(u32));
-id!(/// A configuration of a placement group; grows by one with every change (PacificA's configuration version).
+id!(/// The version of a placement group's configuration, as in PacificA; grows by one with every change.
     Epoch(u64));
-id!(/// The place of a write in its placement group's order. Continues across epochs (S1).
+id!(/// The sequence number of a write in its placement group. Continues across epochs (S1).
     Sequence(u64));
-id!(/// Raised and synced at each device open; names one life of one copy (S2).
+id!(/// The incarnation of a device: incremented and synced to disk each time the device is opened (S2).
     Incarnation(u64));
-id!(/// The same on every resend of one part of a write; unique per (SDC, volume), also across SDC restarts (S7).
+id!(/// Identifies one part of a write across retries; unique per (SDC, volume), also across SDC restarts (S7).
     OperationId(u64));
-id!(/// Changes when a placement group opens an epoch with no member that kept its memory (S14).
+id!(/// Changes when a PG opens an epoch in which no member has kept its unflushed writes in memory (S14).
     VolatilityId(u64));
 id!(/// The number of a 1 MiB chunk in its volume.
     ChunkIndex(u64));
-id!(/// Raised to revoke every token of a volume issued before (S20).
+id!(/// Incremented to revoke all tokens issued so far for a volume (S20).
     VolumeEpoch(u64));
-id!(/// A change of the cluster map; the Raft log index of the command that made it.
+id!(/// A version of the cluster map: the Raft log index of the command that produced it.
     Revision(u64));
 id!(/// An IO token.
     TokenId(u64));
@@ -99,7 +100,7 @@ id!(/// The number of a mutating request inside its exactly-once session.
     ClientSequence(u64));
 id!(/// Milliseconds of log time: the leader's monotonic time, carried on from the last log entry (S17, S20).
     LogTime(u64));
-id!(/// Raised by a restore from backup; lower is refused (S19).
+id!(/// Incremented by a restore from backup; components refuse a lower generation (S19).
     ClusterGeneration(u64));
 id!(/// A session of an SDC for one volume on one data-plane connection.
     SessionId(u32));
@@ -116,7 +117,7 @@ macro_rules! uuid_id {
         pub struct $name(pub uuid::Uuid);
 
         impl $name {
-            /// The 16 bytes as they stand in a header on disk or wire.
+            /// Returns the 16 bytes as stored in a header on disk or on the wire.
             pub const fn as_bytes(&self) -> &[u8; 16] {
                 self.0.as_bytes()
             }
@@ -129,7 +130,7 @@ macro_rules! uuid_id {
             /// From the bytes of a protobuf field.
             ///
             /// # Errors
-            /// When there are not exactly 16 of them.
+            /// If `bytes` is not exactly 16 bytes long.
             pub fn from_slice(bytes: &[u8]) -> Result<Self, BadUuid> {
                 uuid::Uuid::from_slice(bytes).map(Self).map_err(|_| BadUuid { length: bytes.len() })
             }
@@ -153,7 +154,7 @@ macro_rules! uuid_id {
 #[derive(Debug, thiserror::Error)]
 #[error("a uuid has 16 bytes, this field has {length}")]
 pub struct BadUuid {
-    /// How many bytes were there.
+    /// The actual length of the field.
     pub length: usize,
 }
 
@@ -163,7 +164,7 @@ uuid_id!(/// One MDM store directory; a lost and recreated one has another uuid 
     StoreUuid);
 uuid_id!(/// One SDS device as formatted.
     DeviceUuid);
-uuid_id!(/// One run of a process; tells a restarted or cloned process from the old one (S9).
+uuid_id!(/// One run of a process; distinguishes a restarted or cloned process from the original (S9).
     ProcessId);
 
 /// A placement group: its pool and its number there.
@@ -171,7 +172,7 @@ uuid_id!(/// One run of a process; tells a restarted or cloned process from the 
 pub struct PgId {
     /// The pool.
     pub pool: PoolId,
-    /// The number in the pool, below the pool's count.
+    /// The index within the pool, below the pool's PG count.
     pub index: PgIndex,
 }
 
@@ -181,14 +182,14 @@ impl fmt::Display for PgId {
     }
 }
 
-/// A chunk as its copies know it.
+/// Identifies a chunk on its replicas: tree, layer and chunk index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ChunkId {
     /// The tree of volumes.
     pub vtree: VtreeId,
     /// The layer inside the tree.
     pub layer: LayerId,
-    /// The 1 MiB piece.
+    /// The index of the 1 MiB chunk within the volume.
     pub index: ChunkIndex,
 }
 
@@ -203,12 +204,12 @@ impl fmt::Display for ChunkId {
 pub struct Version {
     /// The epoch the write was ordered in.
     pub epoch: Epoch,
-    /// Its place in the placement group's order.
+    /// The write's sequence number in its placement group.
     pub sequence: Sequence,
 }
 
 impl Version {
-    /// Before every write.
+    /// Lower than the version of every write.
     pub const ZERO: Self = Self { epoch: Epoch(0), sequence: Sequence(0) };
 }
 
@@ -218,14 +219,14 @@ impl fmt::Display for Version {
     }
 }
 
-/// One copy in one life: what an in-sync set is made of (S2).
+/// One incarnation of a replica: an element of a PG's in-sync set (S2).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Member {
-    /// The device that holds the copy.
+    /// The device that holds the replica.
     pub device: DeviceId,
     /// The server of that device.
     pub sds: SdsId,
-    /// The device's life this membership names.
+    /// The incarnation of the device for which this membership is valid.
     pub incarnation: Incarnation,
 }
 
@@ -235,20 +236,20 @@ impl fmt::Display for Member {
     }
 }
 
-/// A session's place among all sessions of one SDC for one volume (S9). Ordered by boot, then counter; equal ones of
-/// different processes are told apart by `process`.
+/// Orders the sessions of one SDC for one volume (S9): by boot counter, then by counter. `process` distinguishes equal
+/// generations of different processes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Generation {
     /// Boot counter of the SDC, synced before its first IO.
     pub boot: u64,
-    /// Counter in the process.
+    /// Counts the sessions opened by the process.
     pub counter: u64,
     /// Random id of the process.
     pub process: ProcessId,
 }
 
 impl Generation {
-    /// The part that orders generations; `process` only tells clones apart.
+    /// Returns the sort key of the generation. It excludes `process`, which only distinguishes cloned SDCs.
     pub const fn order(&self) -> (u64, u64) {
         (self.boot, self.counter)
     }

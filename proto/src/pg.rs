@@ -1,37 +1,37 @@
-//! A placement group's configuration: who is primary and whose copies are in sync. Changed only by a compare-and-set on
-//! the epoch in the MDM's log (PacificA, section 2.3: the configuration manager).
+//! A placement group's configuration: its primary and its in-sync replicas. Changed only by a compare-and-set on the
+//! epoch in the MDM's Raft log (PacificA, section 2.3: the configuration manager).
 
 use crate::{
     ids::{BadUuid, DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, PoolId, SdsId, VolatilityId},
     pb, wire_fields,
 };
 
-/// One configuration.
+/// The configuration of a placement group in one epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PgConfig {
-    /// Which placement group.
+    /// The placement group.
     pub pg: PgId,
     /// Grows by one with every change.
     pub epoch: Epoch,
-    /// The device whose copy orders writes and answers reads; none while no in-sync copy is alive.
+    /// The device whose replica orders writes and serves reads; `None` while no in-sync replica is alive.
     pub primary: Option<DeviceId>,
-    /// Copies that hold every acknowledged write, each in one life (S2).
+    /// The replicas that hold every acknowledged write, each with its incarnation (S2).
     pub in_sync: Vec<Member>,
-    /// Where copies belong, in order of preference; one that is alive and not in `in_sync` joins.
+    /// The replica targets, in order of preference. A live target that is not in `in_sync` is resynced and joins.
     pub replicas: Vec<DeviceId>,
-    /// Changes when an epoch opens with no member that kept its memory (S14).
+    /// Changes when an epoch opens in which no member has kept its unflushed writes in memory (S14).
     pub volatility: VolatilityId,
-    /// An operator promoted this primary's copy by force (S12): chunks that are half copied there count as they are.
+    /// An operator force-promoted the primary (S12): its partly resynced chunks are accepted as they are.
     pub forced: bool,
-    /// The primary answers nothing before it has activated this configuration: other copies have everything, too, and may
-    /// yet be chosen instead of it (S11).
+    /// The primary must commit an activation before it serves IO: until then, replicas outside this configuration also
+    /// have every acknowledged write and may still be chosen instead (S11).
     pub to_activate: bool,
 }
 
 wire_fields!(PgConfig { pg, epoch, primary, in_sync, replicas, volatility, forced, to_activate });
 
 impl PgConfig {
-    /// The membership of `device`, if its copy is in sync.
+    /// Returns the membership of `device`, or `None` if its replica is not in sync.
     pub fn member(&self, device: DeviceId) -> Option<Member> {
         self.in_sync.iter().copied().find(|member| member.device == device)
     }
@@ -42,27 +42,27 @@ impl PgConfig {
     }
 }
 
-/// A protobuf message that lacks what it must have.
+/// A protobuf message with a missing or invalid field.
 #[derive(Debug, thiserror::Error)]
 pub enum MalformedMessage {
     /// A sub-message is absent.
     #[error("field `{0}` is missing")]
     Missing(&'static str),
-    /// A uuid of another length.
+    /// A uuid field that is not 16 bytes long.
     #[error("field `{field}` is malformed")]
     Uuid {
         /// Which field.
         field: &'static str,
-        /// How.
+        /// The length error.
         #[source]
         source: BadUuid,
     },
-    /// A value that cannot be.
+    /// A field with an invalid value.
     #[error("field `{field}` has the impossible value {value}")]
     Value {
         /// Which field.
         field: &'static str,
-        /// What it holds.
+        /// The invalid value.
         value: u64,
     },
 }
@@ -105,7 +105,7 @@ impl From<&PgConfig> for pb::Pg {
             replica_device_ids: config.replicas.iter().map(|device| device.0).collect(),
             volatility: config.volatility.0,
             forced: config.forced,
-            // For people; nobody acts by it.
+            // Informational only: no component acts on this field.
             leaving_device_id: 0,
             fallback_device_ids: Vec::new(),
         }

@@ -1,4 +1,4 @@
-//! IO tokens: what they say, how they are signed, and the keys derived from them (S20, S21).
+//! IO tokens: their fields, their signature, and the keys derived from them (S20, S21).
 //!
 //! ```text
 //! token      = canonical fields, then HMAC-SHA256(secret[key id], "pflex token v1" || fields)
@@ -7,7 +7,7 @@
 //! request MAC= first 16 bytes of HMAC-SHA256(session key, header bytes 0..24 || body without the MAC)
 //! ```
 //!
-//! An SDC holds tokens and token keys, never a secret. The domain strings keep one kind of HMAC from passing as another.
+//! An SDC holds tokens and token keys, never a cluster secret. The string prefixes provide domain separation.
 
 use std::fmt;
 
@@ -23,16 +23,16 @@ use crate::{
     wire_enum, wire_fields,
 };
 
-/// Of a token without a plan.
+/// Format version of a token without a [`Plan`].
 const TOKEN_VERSION: u8 = 1;
-/// Of a token with one, which stands at its end.
+/// Format version of a single-operation token, which ends with a [`Plan`].
 const PLANNED_TOKEN_VERSION: u8 = 2;
 const TOKEN_DOMAIN: &[u8] = b"pflex token v1";
 const TOKEN_KEY_DOMAIN: &[u8] = b"pflex token key v1";
 const SESSION_DOMAIN: &[u8] = b"pflex session v1";
 
-/// Whether requests are authorised at all. Only a build with the feature `bench-no-auth` does without, to measure what it
-/// costs (`make bench-auth`): in such a build anybody may read and write anything.
+/// Whether requests are authorised. False only with the feature `bench-no-auth`, which exists to measure the cost of
+/// authorisation (`make bench-auth`): such a build lets any client read and write anything.
 pub const IS_CHECKED: bool = !cfg!(feature = "bench-no-auth");
 
 /// Bytes of a signature or key.
@@ -55,46 +55,46 @@ wire_enum!(Rights { Read = 1, ReadWrite = 2 });
 pub enum TokenMode {
     /// Any number of IOs until it expires.
     Lease,
-    /// One with a plan is good for that; one without opens sessions, and each IO in them brings one with a plan.
+    /// A token with a [`Plan`] covers that one operation. A token without one only opens sessions.
     PerIo,
 }
 wire_enum!(TokenMode { Lease = 1, PerIo = 2 });
 
-/// What a token of per-io mode is for: one operation, at one device, in the life it was in when the token was issued.
+/// Binds a per-io token to one operation on one incarnation of one device.
 ///
-/// A device remembers which tokens it has seen, and its incarnation rises durably with each start (S2), so none is used
-/// twice, not even after a crash (S21). A write's operation also executes once wherever it is sent again (S7).
+/// A device remembers the tokens that it has seen, and its incarnation increases durably at each start (S2), so no
+/// token is used twice, even after a crash (S21). The operation id also makes a retried write execute only once (S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// The device that may execute it.
+    /// The only device that may execute the operation.
     pub device: DeviceId,
-    /// In this life only.
+    /// The device's incarnation when the token was issued; the token is void in any other.
     pub incarnation: Incarnation,
-    /// The write's id (S7); 0 for what reads.
+    /// The operation id of a write (S7); 0 for reads and queries.
     pub operation: OperationId,
 }
 wire_fields!(Plan { device, incarnation, operation });
 
-/// What a token says.
+/// The signed fields of an IO token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     /// The cluster that issued it.
     pub cluster: ClusterId,
-    /// Which secret signed it.
+    /// The id of the cluster secret that signed the token.
     pub key: KeyId,
-    /// Its own id, in the `io_tokens` table.
+    /// The token's id in the `io_tokens` table.
     pub id: TokenId,
-    /// The only client that may use it.
+    /// The only client that may use the token.
     pub sdc: SdcId,
-    /// The only process of that client that may.
+    /// The only process of that client that may use the token.
     pub process: ProcessId,
     /// The volume.
     pub volume: VolumeId,
-    /// What it allows.
+    /// The permitted access.
     pub rights: Rights,
-    /// First byte of the volume it covers.
+    /// Start of the permitted byte range in the volume.
     pub from: ByteOffset,
-    /// First byte beyond.
+    /// End of the permitted byte range, exclusive.
     pub to: ByteOffset,
     /// Void when the volume's epoch is higher (S20).
     pub volume_epoch: VolumeEpoch,
@@ -102,10 +102,10 @@ pub struct Token {
     pub issued: LogTime,
     /// Void from this log time on.
     pub expires: LogTime,
-    /// How often it may be used.
+    /// Whether the volume uses lease mode or per-io mode.
     pub mode: TokenMode,
-    /// The one operation that it is for. Its range is then `from..to` exactly; `Read` is one read or question about
-    /// allocation, `ReadWrite` one write.
+    /// Set in a single-operation token. The operation's range is then exactly `from..to`; `Read` allows one read or
+    /// allocation query, and `ReadWrite` one write.
     pub plan: Option<Plan>,
 }
 
@@ -156,7 +156,7 @@ impl Wire for Token {
 /// Why a token is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Does not decode.
+    /// The token cannot be decoded.
     #[error("malformed token")]
     Malformed(#[from] CodecError),
     /// Signed with a secret this side does not have: fetch the keys and try again (S21).
@@ -181,17 +181,18 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// From the 32 bytes that the bootstrap made.
+    /// Creates a secret from its id and its 32 bytes of key material.
     pub fn new(id: KeyId, bytes: &[u8; KEY_SIZE]) -> Self {
         Self { id, key: hmac::Key::new(hmac::HMAC_SHA256, bytes) }
     }
 
-    /// Its id.
+    /// Returns the key id.
     pub const fn id(&self) -> KeyId {
         self.id
     }
 
-    /// Signs a token: its encoding with the signature appended, and the key that its holder derives session keys from.
+    /// Signs a token. Returns its encoding with the signature appended, and the key from which session keys are
+    /// derived.
     ///
     /// # Panics
     /// When the token names another key id, which is a bug of the caller.
@@ -216,7 +217,7 @@ impl Secret {
 
 /// Verifies a signed token with the secret of its key id among `secrets`.
 ///
-/// Signature only: expiry, rights, range and epoch are the caller's, at admission and again at ordering (S20).
+/// Checks only the signature. The caller checks expiry, rights, range and epoch, at admission and at ordering (S20).
 ///
 /// # Errors
 /// See [`TokenError`].
@@ -238,7 +239,7 @@ pub fn verify(signed: &[u8], secrets: &[Secret]) -> Result<(Token, TokenKey), To
     Ok((token, secret.token_key(fields)))
 }
 
-/// Derived from a token and its secret; whoever holds it can open sessions with that token.
+/// A key derived from a token and the cluster secret. Possession proves the right to open sessions with that token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TokenKey([u8; KEY_SIZE]);
 
@@ -255,17 +256,18 @@ impl fmt::Debug for TokenKey {
 }
 
 impl TokenKey {
-    /// As the MDM sent it.
+    /// Wraps the key bytes received from the MDM.
     pub const fn from_bytes(bytes: [u8; KEY_SIZE]) -> Self {
         Self(bytes)
     }
 
-    /// For the MDM's answer.
+    /// Returns the key bytes, for the MDM's reply to the SDC.
     pub const fn as_bytes(&self) -> &[u8; KEY_SIZE] {
         &self.0
     }
 
-    /// The key of one session: the nonce is the SDS's, so a captured request fits no other session.
+    /// Derives the key of one session. The SDS chooses the nonce, so a captured request is invalid in any other
+    /// session.
     pub fn session_key(&self, nonce: &[u8; 16], generation: &Generation, device: DeviceId) -> SessionKey {
         let mut binding = Vec::with_capacity(64);
         generation.encode(&mut binding);
@@ -275,7 +277,7 @@ impl TokenKey {
     }
 }
 
-/// Makes and checks the MACs of one session's requests.
+/// Computes and verifies the MACs of one session's requests.
 #[derive(Clone)]
 pub struct SessionKey(hmac::Key);
 
@@ -286,7 +288,7 @@ impl fmt::Debug for SessionKey {
 }
 
 impl SessionKey {
-    /// The MAC of a request: `header` as `frame::encode_frame_with` or `frame::mac_header` gives it, `body` without MAC.
+    /// Computes a request's MAC. `header` is from `frame::encode_frame_with` or `frame::mac_header`; `body` has no MAC.
     pub fn mac(&self, header: &[u8; MAC_HEADER_SIZE], body: &[u8]) -> [u8; MAC_SIZE] {
         let tag = digest(&self.0, &[header, body]);
         tag.as_ref()[..MAC_SIZE].try_into().expect("16 of 32 bytes")
@@ -300,17 +302,17 @@ impl SessionKey {
         out.extend_from_slice(&mac);
     }
 
-    /// Whether the MAC at the end of `body` is right.
+    /// Verifies the MAC at the end of `body`.
     pub fn opens(&self, header: &[u8; MAC_HEADER_SIZE], body: &[u8]) -> bool {
         body.split_last_chunk::<MAC_SIZE>()
             .is_some_and(|(message, mac)| !IS_CHECKED || equal_in_constant_time(&self.mac(header, message), mac))
     }
 }
 
-/// A sealed body without its MAC, to find the session before the MAC can be checked.
+/// Decodes a request body without verifying its MAC, to find the session whose key is needed to verify it.
 ///
 /// # Errors
-/// [`CodecError::Truncated`] if there is not even a MAC, or what the message's decoding finds.
+/// [`CodecError::Truncated`] if the body is shorter than a MAC, or the message's decoding error.
 pub fn unsealed<T: Wire>(body: &[u8]) -> Result<T, CodecError> {
     let missing = MAC_SIZE.saturating_sub(body.len());
     let (message, _) = body.split_last_chunk::<MAC_SIZE>().ok_or(CodecError::Truncated { at: body.len(), missing })?;
@@ -325,7 +327,7 @@ fn digest(key: &hmac::Key, parts: &[&[u8]]) -> hmac::Tag {
     context.sign()
 }
 
-/// Takes the same time wherever the first difference is, so that timing tells a forger nothing.
+/// Compares in a time that does not depend on where the slices differ, to prevent timing attacks.
 pub fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && std::hint::black_box(a.iter().zip(b).fold(0, |difference, (x, y)| difference | (x ^ y))) == 0
 }

@@ -1,10 +1,9 @@
-//! The messages between an SDC and an SDS on the data plane, and the greeting that all data-plane connections share.
+//! The data-plane messages between an SDC and an SDS, and the handshake that all data-plane connections share.
 //!
 //! A connection belongs to one (peer, device): its first frame is [`Hello`], answered by [`HelloReply`] or [`Refusal`].
-//! A client then opens a session per volume ([`OpenSession`], S9) and sends requests in it. `Read`, `Write`, `Flush`,
-//! `Allocation` and `Zeros` bodies end with 16 bytes of MAC over header and body under the session's key (see `token`), and
-//! carry a sequence that rises strictly within the session: a captured request cannot be replayed. Requests are answered in
-//! any order.
+//! A client then opens a session per volume ([`OpenSession`], S9) and sends requests in it. The body of each such
+//! request ends with a 16-byte MAC over header and body under the session key (see `token`), and carries a strictly
+//! increasing sequence number, so a captured request cannot be replayed. Replies may arrive in any order.
 
 mod layers;
 
@@ -20,34 +19,34 @@ use crate::{
     wire_enum, wire_fields,
 };
 
-/// The newest version of the data protocol that this code speaks. 2 is 1 with trace contexts (`frame::TRACES_SINCE`), 3 is 2 with
-/// [`ZerosRequest`] ([`ZEROS_SINCE`]) and, between copies, writes into spare space, 4 is 3 with layers between copies, and 5 is 4
-/// with [`ChangesRequest`] and [`CopyRequest`].
+/// The newest data protocol version that this build supports. Version 2 adds trace contexts (`frame::TRACES_SINCE`); 3
+/// adds [`ZerosRequest`] ([`ZEROS_SINCE`]) and, between replicas, writes into spare space; 4 adds layers between
+/// replicas; 5 adds [`ChangesRequest`] and [`CopyRequest`].
 pub const PROTOCOL_VERSION: u16 = 5;
-/// The oldest one.
+/// The oldest data protocol version that this build supports.
 pub const OLDEST_PROTOCOL_VERSION: u16 = 1;
 
-/// The newest version that a peer speaks as well, if there is one.
+/// Returns the newest version that both this build and a peer support, or `None` if there is none.
 pub const fn common_version(oldest: u16, newest: u16) -> Option<u16> {
     let version = if newest < PROTOCOL_VERSION { newest } else { PROTOCOL_VERSION };
     if version < OLDEST_PROTOCOL_VERSION || version < oldest { None } else { Some(version) }
 }
 
-/// Who opens a connection, and what for.
+/// The initiator of a connection, and the connection's purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peer {
     /// Block IO of a client.
     Sdc {
         /// The client.
         sdc: SdcId,
-        /// Its running process.
+        /// The client's process id.
         process: ProcessId,
     },
-    /// Replication and resync of another copy.
+    /// Replication and resync traffic from another replica.
     Replication(Member),
     /// Leases, on a connection of their own so that bulk data never delays one (S6).
     Lease(Member),
-    /// A primary that copies volumes into their new tree.
+    /// A primary that copies blocks into the destination tree of a volume move.
     Move(Member),
 }
 
@@ -92,11 +91,11 @@ pub struct Hello {
     pub oldest: u16,
     /// Newest protocol version the sender speaks.
     pub newest: u16,
-    /// Both ends must be of one cluster.
+    /// The sender's cluster, which must match the receiver's.
     pub cluster: ClusterId,
     /// The device the connection is for.
     pub device: DeviceId,
-    /// Who asks.
+    /// The sender's identity and the connection's purpose.
     pub peer: Peer,
 }
 wire_fields!(Hello { oldest, newest, cluster, device, peer });
@@ -104,15 +103,15 @@ wire_fields!(Hello { oldest, newest, cluster, device, peer });
 /// Accepts a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HelloReply {
-    /// The version to speak.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// The device's present life.
+    /// The device's current incarnation.
     pub incarnation: Incarnation,
 }
 wire_fields!(HelloReply { version, incarnation });
 
-/// Opens or renews a session: the token and everything that binds requests to it. A higher generation retires all
-/// sessions of lower ones for this SDC and volume at this device before it is answered (S9).
+/// Opens or renews a session with a token. Before it replies, the device retires all sessions of this SDC and volume
+/// that have a lower generation (S9).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenSession {
     /// The volume.
@@ -121,18 +120,18 @@ pub struct OpenSession {
     pub generation: Generation,
     /// A signed token, `token::SignedToken` encoded.
     pub token: Vec<u8>,
-    /// The session of the same volume and generation on this connection that this one replaces, with a newer token. It
-    /// stays valid until the first request in the new one, so no request is lost in between.
+    /// For a token renewal, the session to replace: same volume, generation and connection. The old session stays valid
+    /// until the first request in the new one, so no request is lost in between.
     pub renews: Option<SessionId>,
 }
 wire_fields!(OpenSession { volume, generation, token, renews });
 
-/// The session is open.
+/// The reply to a successful [`OpenSession`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionOpened {
-    /// Names the session on this connection.
+    /// Identifies the session on this connection.
     pub session: SessionId,
-    /// Goes into the session key, so that no two sessions share one.
+    /// An input to the session key, so that no two sessions share a key.
     pub nonce: [u8; 16],
     /// The SDS's log time, for clock comparison.
     pub log_time: LogTime,
@@ -172,7 +171,7 @@ impl Wire for Checksums {
 }
 
 impl Checksums {
-    /// Of `data`, which starts `offset` bytes into its chunk.
+    /// Computes the checksums of `data`, which starts `offset` bytes into its chunk.
     pub fn of(offset: u32, data: &[u8]) -> Self {
         if offset.is_multiple_of(BLOCK_SIZE) && data.len().is_multiple_of(BLOCK_SIZE as usize) {
             Self::Blocks(data.chunks_exact(BLOCK_SIZE as usize).map(crc32c::crc32c).collect())
@@ -181,7 +180,7 @@ impl Checksums {
         }
     }
 
-    /// Whether they are those of `data` at `offset`.
+    /// Whether these checksums match `data` at `offset` in its chunk.
     pub fn verify(&self, offset: u32, data: &[u8]) -> bool {
         match self {
             Self::Bytes(crc) => crc32c::crc32c(data) == *crc,
@@ -197,24 +196,24 @@ impl Checksums {
     }
 }
 
-/// What every IO request says: where, under which authority, in which configuration.
+/// The fields common to all IO requests: session, PG and epoch, chunk and byte range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IoHeader {
-    /// The session, of this connection.
+    /// A session that is open on this connection.
     pub session: SessionId,
-    /// Strictly rising within the session.
+    /// Strictly increasing within the session, to prevent replay.
     pub session_sequence: u64,
     /// The volume.
     pub volume: VolumeId,
     /// The placement group of the chunk.
     pub pg: PgId,
-    /// The configuration the client knows; another one is answered with the right one (S9).
+    /// The PG's epoch as the client knows it. A mismatch is refused with the current configuration (S9).
     pub epoch: Epoch,
     /// The chunk.
     pub chunk: ChunkId,
-    /// First byte in the chunk.
+    /// The offset of the first byte within the chunk.
     pub offset: u32,
-    /// Bytes; at least 1, within the chunk.
+    /// The length in bytes: at least 1, and the range must lie within the chunk.
     pub length: u32,
 }
 wire_fields!(IoHeader { session, session_sequence, volume, pg, epoch, chunk, offset, length });
@@ -226,13 +225,13 @@ impl IoHeader {
     }
 }
 
-/// The longest token that is looked at; ours have some 200 bytes.
+/// The maximum accepted token size. Real tokens have about 200 bytes.
 const MAX_TOKEN_BYTES: usize = 1024;
 
-/// A request in per-io mode: with the token that is for it alone (S21).
+/// A request in per-io mode, with its single-use token (S21).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WithToken<T> {
-    /// Token with its plan, and signature.
+    /// The signed token, which names this operation.
     pub token: Vec<u8>,
     /// The request as in lease mode.
     pub request: T,
@@ -252,17 +251,17 @@ impl<T: Wire> Wire for WithToken<T> {
 /// Reads a range of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadRequest {
-    /// Where.
+    /// The session, chunk and byte range.
     pub io: IoHeader,
 }
 wire_fields!(ReadRequest { io });
 
-/// The data follows as payload, unless the range is a hole.
+/// The reply to a read. The data follows as payload, unless the range is a hole.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadReply {
     /// The range was never written or is zeroed: no payload, `length` zero bytes.
     pub hole: bool,
-    /// Of the payload; `Bytes(0)` for a hole.
+    /// The checksums of the payload; `Bytes(0)` for a hole.
     pub checksums: Checksums,
 }
 wire_fields!(ReadReply { hole, checksums });
@@ -271,24 +270,25 @@ wire_fields!(ReadReply { hole, checksums });
 /// primary, under its leases, after every overlapping write that was ordered.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AllocationRequest {
-    /// Where.
+    /// The session, chunk and byte range.
     pub io: IoHeader,
 }
 wire_fields!(AllocationRequest { io });
 
-/// 64-bit words of a bit for each block of a chunk.
+/// The number of 64-bit words in a bitmap with one bit per block of a chunk.
 pub const BLOCK_WORDS: usize = BLOCKS_PER_CHUNK as usize / 64;
 
 /// Which blocks of the range hold data; the others are holes, which read as zeros.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AllocationReply {
-    /// A bit for each block of the chunk, the first the lowest of the first word; of blocks that the range does not touch it
-    /// means nothing.
+    /// One bit per block of the chunk, least significant bit of the first word first. Bits outside the requested range
+    /// are undefined.
     pub written: [u64; BLOCK_WORDS],
 }
 
 impl AllocationReply {
-    /// Whether this block of the chunk holds data. Blocks beyond the chunk do: nobody may take them for holes.
+    /// Whether this block of the chunk holds data. `true` for an index beyond the chunk, so it is never taken for a
+    /// hole.
     pub fn is_written(&self, block: u32) -> bool {
         self.written.get(block as usize / 64).is_none_or(|word| word >> (block % 64) & 1 == 1)
     }
@@ -308,32 +308,32 @@ impl Wire for AllocationReply {
     }
 }
 
-/// The first version of the data protocol whose speakers know [`ZerosRequest`].
+/// The first data protocol version that supports [`ZerosRequest`].
 pub const ZEROS_SINCE: u16 = 3;
 
-/// Chunks that one [`ZerosRequest`] may ask for: as many as the 4 GiB of an ordinary NBD request touch.
+/// Maximum chunks per [`ZerosRequest`]: as many as an unaligned 4 GiB NBD request can touch.
 pub const MAX_ZEROS_CHUNKS: u32 = 4097;
 
-/// Asks which of neighbouring chunks are zeros already, so that zeroing them would change nothing (S13). Admitted like a write
-/// that zeroes them, by the session's token; answered under the rules of a read.
+/// Asks which of a run of chunks are already all zeros, so that zeroing them can be skipped (S13). Authorised by the
+/// session's token like a write of zeros, but answered under the rules of a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZerosRequest {
-    /// In the first chunk, which has its primary here.
+    /// Addresses the first chunk, for which this device must be the primary.
     pub io: IoHeader,
-    /// How many from there on; at least 1, [`MAX_ZEROS_CHUNKS`] at most.
+    /// The number of chunks, starting with that first one: 1 to [`MAX_ZEROS_CHUNKS`].
     pub chunks: u32,
 }
 wire_fields!(ZerosRequest { io, chunks });
 
-/// Which of them are zeros. Those that this device does not lead are not among them, whatever they are.
+/// The requested chunks that are all zeros. Never includes chunks for which this device is not the primary.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ZerosReply {
-    /// A bit for each chunk, the first the lowest of the first word.
+    /// One bit per chunk, least significant bit of the first word first.
     zeros: Vec<u64>,
 }
 
 impl ZerosReply {
-    /// Notes that a chunk is zeros; by its place after the first that was asked for.
+    /// Marks a chunk as all zeros. `nth` counts from the first requested chunk.
     pub fn note(&mut self, nth: u32) {
         let word = nth as usize / 64;
         if self.zeros.len() <= word {
@@ -342,7 +342,7 @@ impl ZerosReply {
         self.zeros[word] |= 1 << (nth % 64);
     }
 
-    /// Those that are zeros, in rising order.
+    /// Returns the relative indices of the all-zero chunks, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         let words = self.zeros.iter().enumerate();
         words
@@ -377,27 +377,27 @@ wire_enum!(WriteKind { Data = 1, Zero = 2, ZeroNoHole = 3, Trim = 4 });
 /// Writes a range of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteRequest {
-    /// Where.
+    /// The session, chunk and byte range.
     pub io: IoHeader,
-    /// The same on every resend (S7).
+    /// The operation id, which stays the same across retries (S7).
     pub operation: OperationId,
-    /// Every operation of this (SDC, volume) below this was answered; the SDS may forget them.
+    /// Every operation of this (SDC, volume) with a lower id is finished; the SDS may forget those ids.
     pub low_water: OperationId,
-    /// What to do.
+    /// Whether to write data, write zeros or trim.
     pub kind: WriteKind,
-    /// Durable before the answer, whatever the pool's policy.
+    /// Force unit access: acknowledge only when durable, whatever the pool's write policy.
     pub fua: bool,
-    /// Of the payload; `Bytes(0)` without one.
+    /// The checksums of the payload; `Bytes(0)` without a payload.
     pub checksums: Checksums,
 }
 wire_fields!(WriteRequest { io, operation, low_water, kind, fua, checksums });
 
-/// The write is durable on every in-sync copy (in memory there, in writeback pools).
+/// Acknowledges a write: it is durable on every in-sync replica, or in their memory in a writeback pool.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteReply {
-    /// Names the memory that holds it in a writeback pool; a FLUSH that finds another has lost it (S14).
+    /// The PG's volatility id. If it has changed by the next FLUSH, a writeback pool may have lost the write (S14).
     pub volatility: VolatilityId,
-    /// The order it was given.
+    /// The epoch and sequence number that the primary assigned to the write.
     pub version: Version,
 }
 wire_fields!(WriteReply { volatility, version });
@@ -407,12 +407,12 @@ wire_fields!(WriteReply { volatility, version });
 pub struct FlushRequest {
     /// The session; chunk, offset and length are zero.
     pub io: IoHeader,
-    /// What the acknowledged writes were answered with.
+    /// The volatility id under which the writes were acknowledged.
     pub volatility: VolatilityId,
 }
 wire_fields!(FlushRequest { io, volatility });
 
-/// It is durable.
+/// Confirms that the writes acknowledged before a [`FlushRequest`] are durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FlushReply {
     /// As in the request.
@@ -420,10 +420,10 @@ pub struct FlushReply {
 }
 wire_fields!(FlushReply { volatility });
 
-/// Why a request was not done. Nothing of it was executed, unless `may_have_run` of the code says so.
+/// Why a request was refused. Nothing was executed, unless `may_have_run` is true for the code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RefusalCode {
-    /// Of another cluster: a mix-up of addresses. Fatal to the connection.
+    /// The peer belongs to another cluster, so the address is wrong. Fatal to the connection.
     WrongCluster,
     /// Not the device or incarnation asked for. Fatal to the connection.
     WrongTarget,
@@ -431,7 +431,7 @@ pub enum RefusalCode {
     WrongVersion,
     /// No such session on this connection: open one.
     NoSession,
-    /// The token or the MAC is wrong, or a sequence came twice.
+    /// The token or the MAC is invalid, or a sequence number was repeated.
     NotAuthentic,
     /// The token has expired or the volume's epoch was raised: get a new token.
     TokenExpired,
@@ -439,29 +439,29 @@ pub enum RefusalCode {
     NotAllowed,
     /// A newer generation of this SDC and volume is open (S9).
     StaleGeneration,
-    /// The request names another epoch than the SDS's; `config` is the SDS's.
+    /// The request's epoch differs from the SDS's; `config` has the SDS's configuration.
     WrongEpoch,
-    /// This copy is not the primary; `config` says who is, as far as known.
+    /// This replica is not the primary; `config` names the primary, if known.
     NotPrimary,
-    /// It is the primary and opens its epoch, waits for a lease, or has no log time yet: retry shortly.
+    /// The primary is still opening its epoch, waits for a lease, or has no log time yet: retry shortly.
     NotReady,
-    /// A bound is reached: retry with back-off.
+    /// A resource limit is reached: retry with backoff.
     Busy,
-    /// No space for an ordered write on some copy.
+    /// A replica has no space for the write.
     NoSpace,
     /// The range is outside the chunk or volume, or not block-aligned for a trim.
     BadRange,
-    /// Does not decode, or contradicts itself.
+    /// The request is malformed or inconsistent.
     BadRequest,
     /// The payload does not match its checksums; send it again.
     BadChecksum,
-    /// A stored block is unreadable on every copy.
+    /// A stored block is unreadable on every replica.
     Unreadable,
-    /// The process is going down: look for another primary.
+    /// The SDS is shutting down: look for another primary.
     ShuttingDown,
     /// Ordered but the outcome is not known (the primary lost its role meanwhile): resend the same operation.
     OutcomeUnknown,
-    /// The export's FLUSH names memory that is gone (S14).
+    /// The volatility id of a FLUSH is outdated, so unflushed writes may be lost (S14).
     LostMemory,
     /// The volume is in per-io mode, and the request brought no token of its own (S21).
     NoOperationToken,
@@ -491,7 +491,7 @@ wire_enum!(RefusalCode {
 });
 
 impl RefusalCode {
-    /// Whether a write answered so may still have been, or come to be, executed.
+    /// Whether a write refused with this code may have executed, or may still execute.
     pub const fn may_have_run(self) -> bool {
         matches!(self, Self::OutcomeUnknown)
     }
@@ -500,11 +500,11 @@ impl RefusalCode {
 /// A request was refused.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
-    /// Why, for programs.
+    /// The machine-readable reason.
     pub code: RefusalCode,
-    /// The right configuration where the request named a wrong one.
+    /// The SDS's PG configuration, if the request had the wrong epoch or primary.
     pub config: Option<PgConfig>,
-    /// Why, for people.
+    /// The human-readable reason.
     pub why: String,
 }
 wire_fields!(Refusal { code, config, why });

@@ -1,5 +1,5 @@
-//! A tree as it travels and as it is kept. What comes in is checked: a tree with a hole would show data of the wrong
-//! layer.
+//! The protobuf form of a tree, for transfer and storage. Decoding validates the tree, because an inconsistent one
+//! would return data from the wrong layer.
 
 use super::{End, Gone, Node, RUN, Tree, run_of};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl Tree {
-    /// With what a message says besides: which tree it is, where, and the revision that changed it last.
+    /// Converts the tree to protobuf, adding its id, its pool and the revision that last changed it.
     pub fn to_message(&self, id: VtreeId, pool: PoolId, changed: Revision) -> pb::Tree {
         let node = |node: &Node| pb::LivingLayer { layer: node.layer.0, below: node.below.map(|below| below.0) };
         let gone =
@@ -27,11 +27,10 @@ impl Tree {
         }
     }
 
-    /// Whether it can be a tree: everything in order, nothing both alive and gone, and nothing that stands on what is
-    /// not there.
+    /// Validates the tree: the lists are sorted, no layer is both live and retired, and every parent and alias is live.
     ///
     /// # Errors
-    /// What cannot be, with the layer that it is about.
+    /// The name of the invalid field, and the layer concerned.
     pub fn check(&self) -> Result<(), (&'static str, LayerId)> {
         let given = |layer: LayerId| run_of(layer) < self.runs;
         let alive = |layer: LayerId| self.node(layer).is_some();
@@ -79,7 +78,7 @@ impl TryFrom<&pb::Tree> for Tree {
             gone: message.gone.iter().map(gone).collect(),
             ends: message.ends.iter().map(end).collect(),
         };
-        // One more would not fit into a number.
+        // With more runs, layer numbers would overflow `u32`.
         if tree.runs > u32::MAX / RUN + 1 {
             return Err(MalformedMessage::Value { field: "tree.runs", value: tree.runs.into() });
         }
@@ -93,7 +92,7 @@ impl TryFrom<&pb::Tree> for Tree {
 mod tests {
     use super::*;
 
-    /// A volume with a snapshot, a clone of that, and one more of each that are gone.
+    /// Builds a volume with a snapshot and a clone, plus retired layers from deleted snapshots and a deleted clone.
     fn tree() -> Tree {
         let mut tree = Tree::new();
         let heads: Vec<LayerId> = (0..3).map(|below| tree.grow(LayerId(below)).expect("there is room")).collect();

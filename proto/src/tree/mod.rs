@@ -1,10 +1,13 @@
-//! The layers of a tree of volumes: which of them a volume sees, and which count as one since a snapshot went.
+//! The layer tree of a volume with its snapshots and clones: which layers each volume sees, and which layers are
+//! logically merged after a snapshot is deleted.
 //!
-//! The MDM changes a tree, servers and tests only read it. All of it is pure data.
+//! A volume writes to its *head* layer, and reads through the chain of parent layers. A layer that is not needed on its
+//! own is *retired*: its number becomes an alias of a live layer, or is unreferenced. A *chunk stack* (`place`) is one
+//! chunk in all its layers. Only the MDM changes a tree; servers read it. The module is pure data.
 //!
-//! **Invariants:** a layer's number is higher than those of all layers below it, and is never given twice. What a layer that went
-//! counts as is never forgotten (L12), because a copy that was away for long still has blocks under its number. A number that a
-//! tree does not know is newer than the tree.
+//! **Invariants:** a layer's number is higher than those of all its ancestors, and is never reused. The alias of a
+//! retired layer is never forgotten (L12), because a replica that was offline for long still has blocks under the old
+//! number. A layer number that a tree does not know is newer than that version of the tree.
 
 mod message;
 mod moving;
@@ -17,103 +20,104 @@ use crate::{
     ids::{ByteOffset, ChunkIndex, LayerId},
 };
 
-/// Numbers of a run. A volume takes its next layers from its own run, so those of them that went are neighbours and one note.
+/// Layer numbers are allocated in runs of this size. A volume takes consecutive numbers from its run, so its retired
+/// layers coalesce into one [`Gone`] record.
 pub const RUN: u32 = 4096;
-/// Living layers on the way from a head to the root: a read may have to look at each.
+/// Maximum live layers in the chain from a head to the root: a read may have to check each of them.
 pub const MAX_WAY: usize = 127;
-/// Notes of layers that went, and ends. A tree that has more takes no new runs.
+/// Maximum number of [`Gone`] and [`End`] records together. At the limit a tree refuses new runs and shrinks.
 pub const MAX_NOTES: usize = 4096;
 
-/// See the module.
+/// The live layers, retired layers and shrink boundaries of one tree of volumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tree {
-    /// Runs that have begun: the next one has this number.
+    /// The number of runs started so far, which is also the index of the next run.
     pub runs: u32,
-    /// Runs below this one are not gone on with: a restored MDM may have forgotten numbers that were given in them.
+    /// No more numbers are taken from runs below this one: a restored MDM may not know all numbers allocated in them.
     pub since: u32,
-    /// In rising order.
+    /// The live layers, in ascending order.
     pub live: Vec<Node>,
-    /// In rising order, without overlaps.
+    /// The ranges of retired layers, in ascending order and without overlaps.
     pub gone: Vec<Gone>,
-    /// In rising order of `under`.
+    /// The shrink boundaries, in ascending order of `under`.
     pub ends: Vec<End>,
 }
 
-/// A living layer.
+/// A live layer and its parent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// Its number.
+    /// The layer's number.
     pub layer: LayerId,
-    /// What is seen where it has nothing; none: zeros.
+    /// The parent layer, which supplies the blocks that this layer lacks. With `None` they read as zeros.
     pub below: Option<LayerId>,
 }
 
-/// Layers that went.
+/// A range of retired layers that share one alias.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gone {
-    /// The lowest number.
+    /// The lowest layer number of the range.
     pub first: LayerId,
-    /// The highest.
+    /// The highest layer number of the range, inclusive.
     pub last: LayerId,
-    /// The living layer that they count as; none: they are of nobody.
+    /// The live layer that they are merged into, or `None` if no volume references them.
     pub into: Option<LayerId>,
 }
 
-/// A volume shrank: who sees the layer `under` sees nothing of lower layers from there on.
+/// A shrink boundary: a volume that sees layer `under` sees no data of lower layers from offset `from` on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct End {
     /// The first layer after the volume shrank.
     pub under: LayerId,
-    /// The size it had then, whole blocks.
+    /// The volume's size after the shrink; block-aligned.
     pub from: ByteOffset,
 }
 
-/// What a layer's number stands for.
+/// What a layer number resolves to in a tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Counts {
-    /// For this living layer.
+    /// This live layer: the layer itself, or the one that it is merged into.
     As(LayerId),
-    /// For nothing that anybody sees.
+    /// Nothing: the layer is retired and no volume sees its data.
     OfNobody,
-    /// The tree is older than the layer.
+    /// Unknown: the layer is newer than this version of the tree.
     Newer,
 }
 
-/// Why a tree does not grow. Nothing has changed then.
+/// Why a layer or shrink boundary cannot be added. The tree is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Full {
-    /// Nothing can stand on a layer that went.
+    /// The given layer is not live.
     #[error("layer {layer} is not alive")]
     NotAlive {
-        /// Which.
+        /// The retired or unknown layer.
         layer: LayerId,
     },
-    /// Too many snapshots lie below.
+    /// The layer chain has reached its maximum length.
     #[error("{MAX_WAY} layers lie on one another already")]
     Deep,
-    /// Too much is known of layers that went.
+    /// The tree has reached [`MAX_NOTES`] records of retired layers and shrinks.
     #[error("the tree has {MAX_NOTES} notes of layers that went")]
     Notes,
-    /// There are no more numbers.
+    /// The layer numbers are exhausted.
     #[error("all numbers of layers were given")]
     Numbers,
 }
 
-/// One step by which a copy of a place comes closer to the tree. It changes nothing that anybody sees (L11).
+/// One step in merging the retired layers of a replica's chunk stack. It does not change what any volume reads (L11).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Merge {
-    /// This layer goes.
+    /// The layer to remove.
     pub from: LayerId,
-    /// This one takes the blocks that it says nothing about; none: they are of nobody.
+    /// The layer that inherits the blocks for which it has no entry. With `None` the blocks are freed.
     pub into: Option<LayerId>,
-    /// Blocks of the place from this one on are not taken: they are behind an end.
+    /// Blocks from this index on are freed instead of inherited, because they lie beyond a shrink boundary.
     pub end: u16,
 }
 
-/// What a head sees.
+/// The layers and shrink boundaries that are visible from one head layer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct View {
-    /// First and last numbers, newest first.
+    /// The visible layer numbers as inclusive ranges, newest first.
     ranges: Vec<(LayerId, LayerId)>,
     ends: Vec<End>,
 }
@@ -125,24 +129,26 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Of one volume, whose head is layer 0.
+    /// Creates the tree of a single volume whose head is layer 0.
     pub fn new() -> Self {
         let root = Node { layer: LayerId(0), below: None };
         Self { runs: 1, since: 0, live: vec![root], gone: Vec::new(), ends: Vec::new() }
     }
 
-    /// A new head on a living layer. It has the next number if nothing else took that; a clone finds it taken and begins a run.
+    /// Adds a head layer on top of the live layer `below`. It gets the next number if that is free and in the same run;
+    /// otherwise, as for a clone, it starts a new run.
     ///
     /// # Errors
-    /// When there is no room for it.
+    /// If `below` is not live, or a limit of the tree is reached.
     pub fn grow(&mut self, below: LayerId) -> Result<LayerId, Full> {
         self.grow_within(below, MAX_WAY)
     }
 
-    /// [`Self::grow`] with another limit, for layers that join the one below as soon as a shrink or a move is over.
+    /// [`Self::grow`] with a custom chain length limit, for temporary layers that are merged when a shrink or move
+    /// ends.
     ///
     /// # Errors
-    /// When there is no room for it.
+    /// If `below` is not live, or a limit of the tree is reached.
     pub fn grow_within(&mut self, below: LayerId, longest_way: usize) -> Result<LayerId, Full> {
         if self.node(below).is_none() {
             return Err(Full::NotAlive { layer: below });
@@ -165,10 +171,10 @@ impl Tree {
         Ok(layer)
     }
 
-    /// Who sees this living layer sees nothing of lower ones from there on.
+    /// Records a shrink: a volume that sees the live layer `under` sees no data of lower layers from offset `from` on.
     ///
     /// # Errors
-    /// When there is no room for it.
+    /// If `under` is not live, or the tree has [`MAX_NOTES`] records.
     pub fn shrink(&mut self, under: LayerId, from: ByteOffset) -> Result<(), Full> {
         if self.node(under).is_none() {
             return Err(Full::NotAlive { layer: under });
@@ -181,8 +187,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Lets go of layers that nobody has as head any more, as far as that is possible: one with nothing on it is of nobody, and
-    /// one with a single layer on it counts as that one.
+    /// Retires the layers that are not in `has`, the set of layers in use, where possible: a layer without children
+    /// becomes unreferenced, and a layer with one child is merged into that child.
     pub fn settle(&mut self, has: &BTreeSet<LayerId>) {
         while let Some((node, into)) = self.live.iter().find_map(|node| Some((*node, self.fate(node, has)?))) {
             self.live.retain(|other| other.layer != node.layer);
@@ -205,7 +211,7 @@ impl Tree {
         });
         let ends = std::mem::take(&mut self.ends);
         let matters = |end: &End| {
-            // Who sees it sees a later one as well that hides more.
+            // A boundary is redundant if a later one of the same live layer hides at least as much.
             let hidden = |later: &&End| later.under > end.under && later.from <= end.from;
             let counts = self.counts(end.under);
             counts != Counts::OfNobody && !ends.iter().filter(hidden).any(|later| self.counts(later.under) == counts)
@@ -213,7 +219,7 @@ impl Tree {
         self.ends = ends.iter().filter(|end| matters(end)).copied().collect();
     }
 
-    /// Some if a layer can go, with what it counts as from then on.
+    /// Returns `None` if the layer must stay. Otherwise returns `Some` of the child that it merges into, if it has one.
     fn fate(&self, node: &Node, has: &BTreeSet<LayerId>) -> Option<Option<LayerId>> {
         if has.contains(&node.layer) {
             return None;
@@ -225,8 +231,8 @@ impl Tree {
         }
     }
 
-    /// Nobody takes numbers from a run in which nothing lives, so its last note may have the rest of them: it is a neighbour of the
-    /// next run's then. Without that each clone that comes and goes would leave a note for ever.
+    /// Extends the last record of each run without live layers to the end of the run, whose numbers will never be used.
+    /// It can then coalesce with the next run's record. Otherwise each deleted clone would leave a record for ever.
     fn close_runs(&mut self) {
         for index in 0..self.gone.len() {
             let last = self.gone[index].last;
@@ -240,7 +246,7 @@ impl Tree {
         }
     }
 
-    /// What a number stands for.
+    /// Resolves a layer number to the live layer that it belongs to, if any.
     pub fn counts(&self, layer: LayerId) -> Counts {
         if self.node(layer).is_some() {
             return Counts::As(layer);
@@ -253,7 +259,7 @@ impl Tree {
         }
     }
 
-    /// What is seen from a living layer.
+    /// Returns the layers and shrink boundaries that are visible from the live layer `head`.
     pub fn view(&self, head: LayerId) -> View {
         let way: BTreeSet<_> = self.way(head).collect();
         let gone = self.gone.iter().filter(|gone| gone.into.is_some_and(|into| way.contains(&into)));
@@ -272,7 +278,8 @@ impl Tree {
         view
     }
 
-    /// What a copy can do next about a place that has these layers, in rising order; none: it is as the tree says.
+    /// Returns the next merge step for a chunk stack with the layers `present` (ascending), or `None` if it is fully
+    /// merged.
     pub fn next_merge(&self, present: &[LayerId], place: ChunkIndex) -> Option<Merge> {
         present.iter().enumerate().find_map(|(index, from)| {
             let living = match self.counts(*from) {
@@ -281,21 +288,21 @@ impl Tree {
                 Counts::As(living) => living,
             };
             let same = |layer: &LayerId| self.counts(*layer) == Counts::As(living);
-            // Ends of others, who saw this layer, too, do not count.
+            // Ignore the shrink boundaries of other volumes that also saw this layer.
             let ends = self.ends.iter().filter(|end| end.under > *from && same(&end.under));
             let end_in = |end: &End| blocks_before(end.from, place);
             if let Some(into) = present[index + 1..].iter().find(|layer| same(layer)) {
                 let end = ends.filter(|end| end.under <= *into).map(end_in).min().unwrap_or(BLOCKS_PER_CHUNK as u16);
                 return Some(Merge { from: *from, into: Some(*into), end });
             }
-            // Alone, it keeps its number, unless something of it is behind an end.
+            // With no layer to merge into, the layer keeps its number, unless a shrink boundary cuts into this chunk.
             let cuts: Vec<_> = ends.filter(|end| end_in(end) < BLOCKS_PER_CHUNK as u16).collect();
             let end = cuts.iter().map(|end| end_in(end)).min()?;
             Some(Merge { from: *from, into: cuts.last().map(|end| end.under), end })
         })
     }
 
-    /// The layer that a living one stands on.
+    /// Returns the parent of a live layer.
     pub fn below(&self, layer: LayerId) -> Option<LayerId> {
         self.node(layer)?.below
     }
@@ -304,19 +311,19 @@ impl Tree {
         self.live.binary_search_by_key(&layer, |node| node.layer).ok().map(|at| &self.live[at])
     }
 
-    /// The living layers from this one down to the root.
+    /// Returns the chain of live layers from `from` down to the root.
     fn way(&self, from: LayerId) -> impl Iterator<Item = LayerId> {
         std::iter::successors(self.node(from), |node| self.node(node.below?)).map(|node| node.layer)
     }
 }
 
 impl View {
-    /// Whether what a layer has at this byte of the volume can be seen, if no newer layer hides it.
+    /// Whether the data of `layer` at volume offset `at` is visible, unless a newer layer covers it.
     pub fn sees(&self, layer: LayerId, at: ByteOffset) -> bool {
         self.has(layer) && !self.ends.iter().any(|end| end.under > layer && end.from <= at)
     }
 
-    /// How many blocks of a place can be seen of a layer: the first ones.
+    /// Returns how many leading blocks of `layer` are visible in the chunk `place`.
     pub fn blocks(&self, layer: LayerId, place: ChunkIndex) -> u16 {
         if !self.has(layer) {
             return 0;
@@ -335,7 +342,7 @@ const fn run_of(layer: LayerId) -> u32 {
     layer.0 / RUN
 }
 
-/// How many blocks of a place begin before this byte of the volume.
+/// Returns how many blocks of the chunk `place` start before volume offset `at`.
 fn blocks_before(at: ByteOffset, place: ChunkIndex) -> u16 {
     let start = place.0.saturating_mul(u64::from(CHUNK_SIZE));
     at.0.saturating_sub(start).div_ceil(u64::from(BLOCK_SIZE)).min(u64::from(BLOCKS_PER_CHUNK)) as u16

@@ -1,7 +1,7 @@
-//! Volumes of a tree on their way into a tree of their own, as the MDM keeps it and as the map tells it to the servers.
+//! The state of a volume move into a new tree, as the MDM stores it and the cluster map publishes it to the servers.
 //!
-//! The new tree gets the layer numbers of the old one. Only closed layers are copied (L16): they never change, so a block
-//! may be copied twice, late, or by a primary that has been replaced.
+//! The new tree keeps the layer numbers of the old one. Only closed layers are copied (L16): they are immutable, so a
+//! block may safely be copied twice, late, or by a deposed primary.
 
 use std::collections::BTreeSet;
 
@@ -11,35 +11,35 @@ use crate::{
     pb,
 };
 
-/// See the module.
+/// A move in progress of a volume and its snapshots into a new tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Move {
-    /// The new tree. Its id also names the move.
+    /// The destination tree. Its id also identifies the move.
     pub to_tree: VtreeId,
     /// The pool of the new tree.
     pub to_pool: PoolId,
-    /// The volume that was named, then its snapshots.
+    /// The volume being moved, followed by its snapshots.
     pub volumes: Vec<VolumeId>,
-    /// From 1; 0 until the first cut is over.
+    /// The copy round, counted from 1; 0 until the first snapshot barrier has completed.
     pub round: u32,
-    /// The layers of its snapshots and rounds. They stay apart until the move is over.
+    /// The layers of the snapshots and those closed for each round. They are not merged until the move ends.
     pub closed: BTreeSet<LayerId>,
     /// The layers that this round copies.
     pub copying: BTreeSet<LayerId>,
-    /// IO of the volumes waits, and they switch when this round is done (L15).
+    /// Whether this is the final round: IO to the volumes is paused, and they switch trees when it completes (L15).
     pub last: bool,
 }
 
 impl Move {
-    /// The tree as if it had only what is copied. A layer that the volumes share with others who stay counts as the next
-    /// one of their own here, which is what flattens a clone.
+    /// Returns `tree` reduced to the layers that are copied. A layer shared with volumes that stay behind is merged
+    /// into the next layer of the moving volumes, which is what flattens a clone.
     pub fn copied_part(&self, tree: &Tree) -> Tree {
         let mut part = tree.clone();
         part.settle(&self.closed);
         part
     }
 
-    /// Begins the next round, after a cut has closed these layers of `tree`.
+    /// Starts the next round, after a snapshot barrier has closed the layers `closed` of `tree`.
     pub fn next_round(&mut self, tree: &Tree, closed: BTreeSet<LayerId>, last: bool) {
         self.closed.extend(&closed);
         self.copying = match self.round {

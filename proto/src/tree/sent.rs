@@ -1,7 +1,8 @@
-//! A tree between servers, and what a single layer of it has.
+//! The data-plane encoding of a tree, and the view of a single layer.
 //!
-//! Copies of a place may have merged layers differently, so they are compared by one tree, which goes with the question. What
-//! comes from another server is checked here: a way down that never ends, or notes out of order, would be followed later.
+//! Replicas of a chunk stack may have merged their layers differently, so they are compared using one tree, which is
+//! sent with the request. Decoding validates the tree, since later code relies on acyclic parent links and sorted
+//! lists.
 
 use super::{End, Gone, Node, Tree, View};
 use crate::{
@@ -10,7 +11,7 @@ use crate::{
     wire_fields,
 };
 
-/// Layers that live, notes and ends: 1,024 volumes with 126 snapshots each, and some more.
+/// Maximum length of each list of a decoded tree: enough for 1,024 volumes with 126 snapshots each, with a margin.
 const MAX_LAYERS: usize = 1 << 18;
 
 wire_fields!(Node { layer, below });
@@ -52,7 +53,8 @@ impl Wire for Tree {
 }
 
 impl Tree {
-    /// What counts as this layer, without what it stands on. One that the tree does not know is itself alone.
+    /// Returns a view of `layer` and the layers merged into it, without its ancestors. An unknown layer sees only
+    /// itself.
     pub fn alone(&self, layer: LayerId) -> View {
         let gone = self.gone.iter().filter(|gone| gone.into == Some(layer)).map(|gone| (gone.first, gone.last));
         let mut ranges: Vec<_> = gone.chain([(layer, layer)]).collect();
@@ -62,7 +64,7 @@ impl Tree {
         view
     }
 
-    /// A layer that breaks what all functions here count on.
+    /// Returns a layer that violates the tree's invariants, or `None` if the tree is valid.
     fn flaw(&self) -> Option<LayerId> {
         let stands = |node: &&Node| node.below.is_none_or(|below| below < node.layer && self.node(below).is_some());
         let unordered = self.live.windows(2).find(|pair| pair[0].layer >= pair[1].layer).map(|pair| pair[1].layer);
@@ -81,7 +83,7 @@ mod tests {
     use super::*;
     use crate::{geometry::BLOCK_SIZE, ids::ByteOffset, ids::ChunkIndex};
 
-    /// Snapshots, a clone, a volume that shrank, and some of them gone again.
+    /// Builds a tree with a snapshot, a clone, a shrunk volume and a retired layer.
     fn tree() -> (Tree, [LayerId; 3]) {
         let mut tree = Tree::new();
         let root = LayerId(0);
@@ -103,7 +105,7 @@ mod tests {
         }
         let damaged: [fn(&mut Tree); 6] = [
             |tree| tree.live.swap(0, 1),
-            // It stands on itself: the way down would never end.
+            // A layer that is its own parent: walking the chain would never end.
             |tree| tree.live[1].below = Some(tree.live[1].layer),
             |tree| tree.live[1].below = Some(LayerId(9999)),
             |tree| tree.gone[0].into = Some(LayerId(9999)),

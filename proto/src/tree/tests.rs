@@ -1,7 +1,7 @@
-//! Random trees against volumes that are plain maps: three copies have the blocks by layer, each merges by some tree that was true
-//! once, and every volume must show the same on all of them.
+//! Model test of random trees against volumes kept as plain maps. Three replicas store blocks by layer, each merges by
+//! a random past version of the tree, and every volume must read the same on all of them.
 //!
-//! `TREE_SEED` runs one seed. The checker is shown to fail when a rule is taken away.
+//! `TREE_SEED` runs one seed. Planted bugs show that the checker fails when a rule is removed.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use super::*;
 use crate::codec::Wire as _;
 
-/// Blocks of the volume that are written, around a border between places.
+/// The blocks that the test writes, on both sides of a chunk boundary.
 const BLOCKS: [u64; 8] = [0, 1, 7, 254, 255, 256, 257, 300];
 const SIZES: [u64; 6] = [1, 7, 255, 256, 257, 512];
 const PLACES: u64 = 2;
@@ -29,18 +29,18 @@ struct World {
     random: ChaCha8Rng,
     trees: Vec<Tree>,
     volumes: Vec<Volume>,
-    /// Of each copy, by place. A block with 0 is a note of zeros.
+    /// The layers of each replica, by chunk index. A block value of 0 is an explicit zero entry.
     copies: [BTreeMap<u64, Layers>; 3],
     stamp: u32,
     planted: Planted,
 }
 
-/// Rules that are taken away.
+/// The bug to plant, if any.
 #[derive(Clone, Copy, PartialEq)]
 enum Planted {
     Nothing,
     NoEnds,
-    /// What a tree does not know is taken for nobody's.
+    /// Treats layers that the tree does not know as unreferenced, and drops them.
     NewerGoes,
 }
 
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// By a tree that was true once, and not to the end.
+    /// Partly merges a random replica, using a random past version of the tree.
     fn merge_somewhere(&mut self) {
         let old = self.random.random_range(0..self.trees.len());
         let mut tree = self.trees[old].clone();
@@ -175,7 +175,7 @@ fn run(seed: u64, planted: Planted) -> Result<(), String> {
         world.act();
         world.compare()?;
     }
-    // Copies that have done all that is to be done have the same living layers, however they came there.
+    // A fully merged replica keeps only layers that resolve to live ones, whatever its merge history.
     let tree = world.trees.last().unwrap().clone();
     assert_eq!(Tree::from_bytes(&tree.to_bytes()), Ok(tree.clone()), "it can be sent");
     for copy in &mut world.copies {
