@@ -1,11 +1,13 @@
-//! Real processes under faults: a cluster of `pflex` daemons is started, used, hurt and watched from outside.
+//! Jepsen-style fault injection: runs a workload against a cluster of real `pflex` daemons, injects faults, and checks
+//! the results.
 //!
-//! Nothing here is of the product: the cluster is driven by its command line and its NBD port only, so a bug shared by
-//! both sides cannot hide itself. Reading order: [`history`] (what is recorded), [`workload`] with [`nbd`] (who reads and
-//! writes), [`nemesis`] with [`cluster`] and [`network`] (who hurts), [`checker`] (who judges), [`partitions`] (what should be
-//! true while links are broken), [`snapshots`] (a second workload, with its own judge), and [`run`], which puts them together.
+//! This crate shares no code with the product and drives the cluster only through its command line and NBD port, so no
+//! shared bug can mask itself. Reading order: [`history`] (the recorded events), [`workload`] with [`nbd`] (the
+//! clients), [`nemesis`] with [`cluster`] and [`network`] (fault injection), [`checker`] (linearizability),
+//! [`partitions`] (expected behaviour under network partitions), [`snapshots`] (a second workload with its own
+//! checker), and [`run`], which combines them.
 //!
-//! Time never decides a verdict: the checkers use only the order in which events were recorded.
+//! The consistency checkers never use timestamps, only the order in which events were recorded.
 
 pub mod checker;
 pub mod cluster;

@@ -1,6 +1,7 @@
-//! `jepsen`: real processes under faults for as long as you like.
+//! The `jepsen` command: runs a cluster of real processes under injected faults.
 //!
-//! Exit status: 0 nothing is wrong, 1 a promise was broken (or the run could not be carried out), 2 usage.
+//! Exit status: 0 if the run passed, 1 if a guarantee was violated or the run could not be carried out, 2 for a usage
+//! error.
 
 use std::{
     path::PathBuf,
@@ -19,52 +20,52 @@ use pflex_jepsen::{
     snapshots::Method,
 };
 
-/// Starts a cluster, reads and writes it while its processes are killed and paused, and says whether every answer can be
-/// explained.
+/// Starts a cluster, reads and writes a volume while processes are killed and paused, and checks that the history is
+/// linearizable.
 #[derive(Parser, Debug)]
 #[command(name = "jepsen", after_help = "Example:\n  jepsen --pflex target/release/pflex --seconds 300 --dir /tmp/run")]
 struct Args {
     /// The binary to test.
     #[arg(long, required_unless_present = "judge")]
     pflex: Option<PathBuf>,
-    /// How long faults go on.
+    /// How long to inject faults.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Repeats a schedule; timing is never repeated [default: from the clock].
+    /// Reproduces a fault schedule, though not its timing [default: from the clock].
     #[arg(long)]
     seed: Option<u64>,
-    /// For the history and, if something is wrong, logs and data; new or empty.
+    /// A new or empty directory for the history and, after a failure, logs and data.
     #[arg(long, required_unless_present = "judge")]
     dir: Option<PathBuf>,
-    /// SDCs that the volume is mapped to; the clients use them in turn.
+    /// The number of SDCs that the volume is mapped to; clients are assigned round-robin.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=8))]
     sdcs: u32,
-    /// Clients that read and write.
+    /// The number of concurrent clients.
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..=32))]
     clients: u32,
-    /// Blocks they contend for.
+    /// The number of blocks that the clients contend for.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=4096))]
     blocks: u64,
-    /// The longest that a client thinks between two operations, in ms.
+    /// A client's maximum think time between two operations, in ms.
     #[arg(long, default_value_t = 10)]
     think_ms: u64,
-    /// Give each process a host of its own, and break the network between them, too. Takes root.
+    /// Run each process in its own network namespace, and also inject network faults. Requires root.
     #[arg(long)]
     hosts: bool,
-    /// Instead of random faults, break the network in this way and see whether the product does what it should; may be given
-    /// several times, and `all` is all. Implies --hosts.
+    /// Run this network partition scenario instead of random faults; may be repeated, and `all` runs every scenario.
+    /// Implies --hosts.
     #[arg(long, value_name = "NAME", value_parser = check_names(), conflicts_with_all = ["seconds", "rough"])]
     check: Vec<String>,
-    /// The longest that an IO may take where a check says that IO goes on, in ms.
+    /// The maximum IO latency in scenarios that expect IO to continue, in ms.
     #[arg(long, default_value_t = 4_000, requires = "check")]
     stall_ms: u64,
-    /// Hurt servers while others are away: IO may stall, but nothing may be lost.
+    /// Inject faults into servers while others are still down: IO may stall, but no data may be lost.
     #[arg(long)]
     rough: bool,
     /// Also take group snapshots of two more volumes under dependent writes, and check each.
     #[arg(long)]
     snapshots: bool,
-    /// Only judge this history again.
+    /// Only check this recorded history again.
     #[arg(long, value_name = "FILE", exclusive = true)]
     judge: Option<PathBuf>,
 }
@@ -73,7 +74,7 @@ fn check_names() -> Vec<&'static str> {
     CHECKS.iter().map(|check| check.name).chain(["all"]).collect()
 }
 
-/// What the command line asks for.
+/// Returns the faults that the command line selects.
 fn faults(args: &Args) -> Faults {
     let time = Duration::from_secs(args.seconds);
     let named = |name: &String| Check::named(name).map_or(CHECKS.to_vec(), |check| vec![check]);
@@ -108,7 +109,8 @@ fn main() -> ExitCode {
                 most_think_time: Duration::from_millis(args.think_ms),
                 faults: faults(&args),
                 hosts: args.hosts || !args.check.is_empty(),
-                // After checks of what goes on, one look is enough; random faults are looked at more closely.
+                // Partition scenarios test availability, so one final read suffices. After random faults, read every
+                // replica.
                 look_at_each_copy: args.check.is_empty(),
                 snapshots: args.snapshots.then_some(Method::Group),
             };
@@ -133,7 +135,7 @@ fn seed_from_clock() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// The first SIGINT or SIGTERM ends the run early, with its cluster; a handler needs a runtime, so it gets a thread.
+/// Returns a flag that SIGINT or SIGTERM sets, to end the run cleanly. The handler gets its own thread and runtime.
 fn stop_on_signal() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&stop);

@@ -1,4 +1,4 @@
-//! One run: a cluster, a workload, a nemesis, and the verdict.
+//! One test run: starts a cluster, a workload and a nemesis, and checks the result.
 
 use std::{
     fmt, io,
@@ -18,96 +18,96 @@ use crate::{
     workload::{Load, Workload, read_all},
 };
 
-/// The history's name in the directory of the run.
+/// The file name of the history in the run's directory.
 pub const HISTORY: &str = "history.jsonl";
 pub(crate) const VOLUME: &str = "jepsen";
 const SDS: u32 = 3;
-/// Longer than an SDC keeps trying (120 s), so that its answer is heard.
+/// The clients' IO timeout. Longer than the SDC's IO deadline (120 s), so that its error reply arrives first.
 const PATIENCE: Duration = Duration::from_secs(150);
-/// For reads after the run: no client has this number.
+/// The process id for the final reads; no workload client uses it.
 const LAST_READER: ProcessId = ProcessId(u32::MAX);
-/// The export may come a moment after the cluster is healthy.
+/// Timeout for opening the export, which may appear shortly after the cluster is healthy.
 const OPENING: Duration = Duration::from_secs(60);
-/// How long the cluster may take to notice that a server was killed; much longer than it should.
+/// Timeout for the cluster to detect a killed server; far longer than detection should take.
 const NOTICING: Duration = Duration::from_secs(60);
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
-/// What ends a run.
+/// Why a run could not be carried out.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The cluster: it did not start, did not heal, did not obey.
+    /// The cluster did not start or recover, or an operation on it failed.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The history is none: a bug here.
+    /// The history is malformed, which is a bug in the harness.
     #[error("the history makes no sense: {0}")]
     History(#[from] HistoryError),
-    /// The history's file.
+    /// The history file or its directory cannot be accessed.
     #[error("history: {0}")]
     File(#[from] io::Error),
 }
 
-/// Which faults.
+/// The faults to inject.
 #[derive(Clone, Debug)]
 pub enum Faults {
-    /// From the seed, for so long.
+    /// Random faults from the seed, for this long.
     For(Duration),
-    /// As `For`, with overlapping storage faults and no peace between rounds.
+    /// Like `For`, but server faults overlap and the cluster is not left to recover between rounds.
     RoughFor(Duration),
-    /// These.
+    /// Exactly these rounds.
     These(Vec<Round>),
-    /// The network is broken in certain ways, one after the other. Takes hosts.
+    /// Named network partition scenarios, one after the other. Requires separate hosts.
     Checks {
-        /// Which.
+        /// The scenarios to run.
         checks: Vec<Check>,
-        /// The longest that an IO may take where a check says that IO goes on.
+        /// The maximum IO latency in scenarios that expect IO to continue.
         stall_limit: Duration,
     },
 }
 
-/// What to do.
+/// The configuration of a run.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The `pflex` binary.
     pub pflex: PathBuf,
-    /// Where; the cluster gets a directory in it.
+    /// The run's directory, for the history and the cluster's subdirectory.
     pub dir: PathBuf,
-    /// Decides everything that is not timing.
+    /// Determines all random choices, but not timing.
     pub seed: u64,
-    /// Whether each process has a host of its own: then random faults break the network, too. Takes root.
+    /// Whether each process gets its own network namespace, which adds network faults. Requires root.
     pub hosts: bool,
-    /// SDCs to which the volume is mapped read-write: clients use them in turn.
+    /// The number of SDCs to which the volume is mapped read-write; clients are assigned round-robin.
     pub sdcs: u32,
-    /// Clients.
+    /// The number of concurrent clients.
     pub clients: u32,
-    /// Blocks.
+    /// The number of blocks that the clients contend for.
     pub blocks: u64,
-    /// The longest a client thinks between two operations.
+    /// A client's maximum think time between two operations.
     pub most_think_time: Duration,
-    /// Which faults.
+    /// The faults to inject.
     pub faults: Faults,
-    /// At the end, reads everything with each server away in turn: both copies of each block are looked at.
+    /// At the end, read all blocks with each server down in turn, which verifies both replicas of every block.
     pub look_at_each_copy: bool,
-    /// Also runs the snapshot workload.
+    /// If set, also run the snapshot workload with this method.
     pub snapshots: Option<Method>,
 }
 
-/// How it went.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Verdict {
-    /// What the judges say.
+    /// The report of the consistency checkers.
     pub report: Report,
-    /// What the product did wrong besides wrong answers.
+    /// Product failures that the history does not show, such as crashes or a cluster that does not recover.
     pub trouble: Vec<String>,
-    /// Rounds of faults.
+    /// The number of fault rounds and scenarios that ran.
     pub rounds: usize,
-    /// How the checks went that ran.
+    /// The results of the partition scenarios that ran.
     pub checks: Vec<Outcome>,
-    /// What the snapshot workload saw, if it ran.
+    /// The results of the snapshot workload, if it ran.
     pub snapshots: Tally,
 }
 
 impl Verdict {
-    /// Whether nothing is wrong.
+    /// Whether the run passed.
     pub fn is_good(&self) -> bool {
         let checks = self.checks.iter().all(|outcome| outcome.trouble.is_empty());
         self.report.findings.is_empty() && self.trouble.is_empty() && self.snapshots.violations.is_empty() && checks
@@ -147,10 +147,11 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Runs it. The history stays in `dir`, and on any failure the cluster's logs and data too. `stop` ends it early.
+/// Executes a run. The history stays in `dir`, and after a failure so do the cluster's logs and data. `stop` ends the
+/// run early.
 ///
 /// # Errors
-/// When it could not be carried out; a broken promise is in the verdict.
+/// If the run could not be carried out. Violations are reported in the [`Verdict`] instead.
 pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<Verdict, RunError> {
     let dir = std::path::absolute(&config.dir)?;
     std::fs::create_dir_all(&dir)?;
@@ -169,7 +170,7 @@ pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<Verdict, RunError
     if !outcome.as_ref().is_ok_and(Verdict::is_good) {
         cluster.keep();
     }
-    // Whatever went wrong, what was recorded is on disk.
+    // Flush the history to disk, whatever the outcome.
     drop(recorder.events()?);
     outcome
 }
@@ -181,7 +182,7 @@ fn hurt_and_judge(
     stop: &dyn Fn() -> bool,
 ) -> Result<Verdict, RunError> {
     let mut load = Load {
-        // Known once the volume is there, whose size the load knows.
+        // Filled in below: creating the volume needs the size that `load` computes.
         servers: Vec::new(),
         export: VOLUME.to_owned(),
         clients: config.clients,
@@ -224,13 +225,13 @@ fn hurt_and_judge(
         }
         Ok(())
     });
-    // Also when something failed: the answers until then are worth judging.
+    // Continue after a failure too: the history up to that point is still worth checking.
     let mended = hurt.and_then(|()| nemesis.mend());
     let mut trouble = nemesis.into_trouble();
     let snapshots = snapshots.map(SnapshotWorkload::stop).unwrap_or_default();
     if let Err(error) = mended {
         trouble.push(format!("the cluster does not heal: {error}"));
-        // Clients that wait for it would wait long, and end nothing but unknown.
+        // Kill the cluster, or blocked clients would wait for their timeout only to end with an unknown outcome.
         cluster.kill_all()?;
         workload.stop();
     } else {
@@ -244,7 +245,7 @@ fn hurt_and_judge(
     Ok(Verdict { report: checker::check(&recorder.events()?)?, trouble, rounds: count, checks: outcomes, snapshots })
 }
 
-/// With each server away in turn, every block is read from where else it is.
+/// Kills each server in turn and reads every block, so that each replica gets read.
 fn look_at_each_copy(
     load: &Load,
     cluster: &mut Cluster,
@@ -255,8 +256,8 @@ fn look_at_each_copy(
         let victim = Process { role: Role::Sds, index };
         recorder.fault(format!("kill {victim} for a last look"));
         cluster.kill(victim)?;
-        // Until the loss is noticed the cluster calls itself healthy, also when asked after the server was started
-        // again; the next one would then be killed before this one is back.
+        // Wait until the failure is detected. Until then the cluster reports healthy, even after the restart, and the
+        // next server would be killed before this one has recovered.
         let noticed = until(NOTICING, || cluster.health().is_err());
         if !noticed {
             trouble.push(format!("{victim} was killed, and {} s later the cluster is healthy", NOTICING.as_secs()));
@@ -284,7 +285,7 @@ fn last_look(load: &Load, cluster: &Cluster, recorder: &Recorder, trouble: &mut 
     }
 }
 
-/// Waits until something is so; returns false if it is not by `limit`.
+/// Polls `is_so` until it returns true. Returns false if `limit` passes first.
 fn until(limit: Duration, mut is_so: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     loop {
@@ -298,10 +299,10 @@ fn until(limit: Duration, mut is_so: impl FnMut() -> bool) -> bool {
     }
 }
 
-/// Judges a history again.
+/// Checks a recorded history again.
 ///
 /// # Errors
-/// When it cannot be read, or is none.
+/// If the history cannot be read or is malformed.
 pub fn judge(history: &Path) -> Result<Verdict, RunError> {
     let report = checker::check(&crate::history::load(history)?)?;
     Ok(Verdict { report, trouble: Vec::new(), rounds: 0, checks: Vec::new(), snapshots: Tally::default() })

@@ -1,5 +1,5 @@
-//! The workload, the history and the judges together, against an NBD server in memory that lies in one way or none: whoever
-//! breaks any of them so that lies pass unnoticed breaks this test. Each lie is told once, at a chosen write or read.
+//! Tests workload, history and checkers together against an in-memory NBD server with one planted bug, or none. A
+//! change that makes the harness miss such a bug fails here. Each bug triggers once, at a chosen write or read.
 
 use std::{
     io::{Read as _, Result, Write as _},
@@ -15,9 +15,9 @@ use pflex_jepsen::{
     workload::{BLOCK_BYTES, Load, Workload, read_all},
 };
 
-/// The server lies at the write (or read) with this number: late enough that blocks have values by then.
+/// The number of the write or read at which the bug triggers: late enough that all blocks have been written.
 const LIE_AT: u64 = 300;
-/// The workload goes on until so many writes were served.
+/// The workload runs until this many writes have been served.
 const WRITES: u64 = 600;
 const BLOCKS: u64 = 4;
 
@@ -32,14 +32,14 @@ enum Lie {
     Torn,
     /// Executes a write at the neighbouring block.
     Misplaced,
-    /// Executes a write a second time, later, over whatever is there by then.
+    /// Replays a write later, over whatever the block holds by then.
     Twice,
 }
 
 struct Disk {
     lie: Lie,
     data: Vec<u8>,
-    /// As `data`, one write of the block earlier.
+    /// Each block's content before its last write.
     before: Vec<u8>,
     reads: u64,
     writes: u64,
@@ -66,7 +66,7 @@ impl Disk {
         let (at, length) = match self.lie {
             Lie::Lost if now => return,
             Lie::Torn if now => (at, BLOCK_BYTES / 2),
-            // Blocks lie in pairs: the other one of this pair.
+            // The workload's blocks come in adjacent pairs; write to the other block of the pair.
             Lie::Misplaced if now => (at ^ BLOCK_BYTES, BLOCK_BYTES),
             Lie::Twice if now => {
                 self.again = Some((at, data.to_vec()));
@@ -128,7 +128,7 @@ fn take_data(stream: &mut TcpStream) -> Result<Vec<u8>> {
     Ok(data)
 }
 
-/// What the judges say of a server that lies so.
+/// Runs the workload against a server with this bug, and returns the checkers' findings.
 fn findings(lie: Lie) -> Vec<Finding> {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let recorder = Arc::new(Recorder::create(&dir.path().join("history.jsonl")).expect("a file"));
@@ -161,8 +161,8 @@ fn an_honest_server_is_not_accused() {
     assert_eq!(findings(Lie::None), []);
 }
 
-/// Whether a lie is seen depends on who looks before the block is written again: with this few blocks often, so it
-/// must be in one of many runs.
+/// Asserts that the bug is detected in at least one of 60 runs. A single run detects it only if a client reads the
+/// block before it is overwritten, which is likely with so few blocks.
 fn is_caught(lie: Lie, how: impl Fn(&Finding) -> bool) {
     let caught = (0..60).any(|_| findings(lie).iter().any(&how));
     assert!(caught, "{lie:?} passed unnoticed 60 times");

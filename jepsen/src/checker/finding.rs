@@ -1,66 +1,66 @@
-//! What can be wrong with a history, each with the operations that show it.
+//! The violations that the checkers report, each with the operations that prove it.
 
 use std::fmt;
 
 use crate::history::{Block, OperationId, Value};
 
-/// A broken promise of the product.
+/// A consistency violation in a history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Finding {
-    /// A block that is of no single write: torn, of another block, or garbage.
+    /// A read returned data that matches no single write: torn, from another block, or garbage.
     Broken {
-        /// Where.
+        /// The affected block.
         block: Block,
         /// The read.
         read: OperationId,
-        /// What it found, in words.
+        /// A description of the data read.
         what: String,
     },
-    /// A value that was not being written to this block by anybody before the read ended.
+    /// A read returned a value that no write to this block could have stored before the read completed.
     FromNowhere {
-        /// Where.
+        /// The affected block.
         block: Block,
         /// The read.
         read: OperationId,
-        /// What it found.
+        /// The value read.
         value: Value,
     },
     /// A read of a value that had been overwritten before the read began.
     Stale {
-        /// Where.
+        /// The affected block.
         block: Block,
         /// The read.
         read: OperationId,
-        /// What it found.
+        /// The value read.
         value: Value,
-        /// The acknowledged write that began after `value` was there and ended before the read began.
+        /// The acknowledged write that began after `value` took effect and completed before the read began.
         overwritten_by: OperationId,
     },
-    /// As `Stale`, and no read from then on saw that write or a later one: it is gone for good, as far as the history goes.
+    /// The last read of the block is stale, so an acknowledged write is lost as far as the history shows.
     Lost {
-        /// Where.
+        /// The affected block.
         block: Block,
         /// The last read of the block.
         read: OperationId,
-        /// What it found.
+        /// The value read.
         value: Value,
         /// The acknowledged write that is missing.
         write: OperationId,
     },
-    /// No order of the operations explains all answers.
+    /// No order of the operations explains all results.
     NotLinearizable {
-        /// Where.
+        /// The affected block.
         block: Block,
-        /// The first operation whose answer cannot be explained.
+        /// The first operation whose result cannot be explained.
         stuck: OperationId,
-        /// The values that the block could have had when all before it had been explained, and what was under way.
+        /// A description of the block's possible values and the operations in flight at that point.
         state: String,
     },
-    /// The search for an order became too large. Says nothing about the product; fewer clients help.
+    /// The search exceeded its limits. This is no evidence against the product; use fewer clients.
     Undecided {
-        /// Where.
+        /// The affected block.
         block: Block,
-        /// How far it came.
+        /// The operation at which the search gave up.
         at: OperationId,
     },
 }

@@ -1,10 +1,11 @@
-//! Is there an order of all operations on a register, each between its beginning and its end, that explains every read?
+//! The linearizability check for one register: searches for an order of all operations, each placed between its
+//! invocation and completion, that explains every read.
 //!
-//! The search is Wing and Gong's (1993) over sets of states instead of one after another, with Lowe's two savings (2017):
-//! states already met are not met again, and a write is given its place only once something has to come after it. The
-//! history is walked through event by event; a configuration is what the register could hold by now, with the operations
-//! under way that have had their place already. When the last configuration dies, the operation at which it died is the one
-//! that nothing explains. Polynomial but for the writes under way at once, which are as many as clients.
+//! The search is Wing and Gong's (1993), run over sets of states, with Lowe's two optimisations (2017): visited states
+//! are memoised, and a write is linearised only when a later operation requires it. The history is processed event by
+//! event. A *configuration* is a possible register value plus the set of in-flight operations that are already
+//! linearised. The operation that eliminates the last configuration is reported. The cost is exponential only in the
+//! number of concurrent writes, which is bounded by the number of clients.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -14,12 +15,12 @@ use super::{
 };
 use crate::history::Value;
 
-/// Ends the search: memory for more would be better spent on a second run.
+/// The search gives up beyond this many configurations: a second run is a better use of the memory.
 const MOST_CONFIGURATIONS: usize = 500_000;
-/// The bits of a configuration; a run has fewer clients than this, and most are at other blocks.
+/// Maximum operations in flight on one block: the width of `Configuration::placed`. Runs have fewer clients than this.
 const MOST_UNDER_WAY: usize = 64;
 
-/// Operations under way, each in a slot of its own from its beginning to its end.
+/// The operations in flight. Each occupies a slot from its invocation to its completion.
 struct UnderWay<'a> {
     slots: [Option<&'a Entry>; MOST_UNDER_WAY],
 }
@@ -41,17 +42,17 @@ impl<'a> UnderWay<'a> {
     }
 }
 
-/// One way in which the past could have gone.
+/// One possible state of the register, given the history so far.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Configuration {
     value: Value,
-    /// The slots of those under way that have had their place, as bits.
+    /// A bit for each slot whose in-flight operation is already linearised.
     placed: u64,
 }
 
 impl Configuration {
-    /// Gives every read under way that would be right now its place now: it changes nothing for the others, and later it
-    /// might be wrong.
+    /// Linearises every in-flight read that matches the current value. This is always safe: a read does not affect
+    /// other operations, and might not match later.
     fn settle(mut self, under_way: &UnderWay<'_>) -> Self {
         for (slot, entry) in under_way.all() {
             if entry.step == Step::Read(self.value) {
@@ -66,7 +67,7 @@ impl Configuration {
     }
 }
 
-/// Judges one block.
+/// Checks that the operations of one block are linearizable.
 pub(super) fn check(register: &Register) -> Result<(), Finding> {
     let block = register.block;
     let mut configurations = HashSet::from([Configuration { value: Value::INITIAL, placed: 0 }]);
@@ -98,15 +99,15 @@ pub(super) fn check(register: &Register) -> Result<(), Finding> {
     Ok(())
 }
 
-/// The beginning or end of an entry.
+/// The invocation or completion of the entry with this index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Edge {
     Begin(usize),
     End(usize),
 }
 
-/// All edges in order. A write that is known only from the read that saw it ends together with that read; which of the
-/// two ends is met first does not matter, because the read cannot have its place before the write.
+/// Returns all invocations and completions in history order. A write of unknown outcome completes together with the
+/// first read that saw it; their relative order is irrelevant, because the read cannot be linearised before the write.
 fn edges(entries: &[Entry]) -> Vec<(Position, Edge)> {
     let mut all: Vec<_> = entries
         .iter()
@@ -117,8 +118,8 @@ fn edges(entries: &[Entry]) -> Vec<(Position, Edge)> {
     all
 }
 
-/// The configurations in which the operation in `slot` has had its place, and its slot is free again; `None` if there are
-/// too many.
+/// Returns the reachable configurations in which the operation in `slot` is linearised, with that slot freed. Returns
+/// `None` if the search exceeds its limit.
 fn place(
     slot: usize,
     configurations: &HashSet<Configuration>,

@@ -1,11 +1,11 @@
-//! The judges. Each reads the history and knows nothing of the product.
+//! The consistency checkers. They read only the history, and know nothing about the product.
 //!
-//! [`operations`] pairs the events and sets aside what no order can explain: torn blocks and values from nowhere.
-//! [`overwritten`] names stale reads and lost acknowledged writes, each with its witness. [`linear`] is the whole truth:
-//! is there an order of all operations on a block that explains every answer? The first two say quickly and readably what
-//! the third would also refuse.
+//! [`operations`] pairs invocations with completions, and reports reads that no order can explain: torn blocks and
+//! values that were never written. [`overwritten`] reports stale reads and lost acknowledged writes, each with the
+//! write that proves it. [`linear`] is the full linearizability check. The first two give fast, readable diagnoses of
+//! histories that are not linearizable.
 //!
-//! Blocks are judged one by one: linearizability is local (Herlihy and Wing 1990, theorem 1).
+//! Each block is checked separately, because linearizability is a local property (Herlihy and Wing 1990, theorem 1).
 
 mod finding;
 mod linear;
@@ -20,29 +20,29 @@ pub use operations::{HistoryError, Operation, Outcome};
 
 use crate::history::{Action, Event};
 
-/// The verdict on a history.
+/// The findings and statistics of a checked history.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// What is wrong; empty if nothing is.
+    /// The violations found; empty if the history is linearizable.
     pub findings: Vec<Finding>,
-    /// Operations begun.
+    /// Operations invoked.
     pub operations: usize,
-    /// Reads that returned something.
+    /// Successful reads.
     pub reads: usize,
     /// Writes that were acknowledged.
     pub writes: usize,
     /// Writes whose outcome is unknown.
     pub unknown: usize,
-    /// Operations that certainly did not happen.
+    /// Operations that certainly had no effect.
     pub failed: usize,
-    /// The longest that a completed operation took.
+    /// The highest latency of a successful operation.
     pub longest_us: u64,
 }
 
-/// Judges a history.
+/// Runs all checkers on a history.
 ///
 /// # Errors
-/// When it is no history: an end without a beginning, or two.
+/// If the history is malformed, such as a completion without an invocation.
 pub fn check(events: &[Event]) -> Result<Report, HistoryError> {
     let all = operations::pair(events)?;
     let mut report = Report { operations: all.len(), ..Report::default() };

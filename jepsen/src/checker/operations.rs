@@ -1,38 +1,38 @@
-//! From events to operations, and from operations to what a register's history may hold.
+//! Pairs events into operations, and reduces the operations of a block to a register history.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::finding::Finding;
 use crate::history::{Action, Block, Content, Event, OperationId, Value, What};
 
-/// The place of an event in the history; the only notion of time that judges use.
+/// The index of an event in the history; the only notion of time that the checkers use.
 pub(super) type Position = usize;
 
-/// A history that no recorder writes.
+/// Why a history is malformed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HistoryError {
-    /// An end without a beginning.
+    /// A completion without an invocation.
     #[error("operation {} ends at event {at} without having begun", .op.0)]
     NeverBegun {
-        /// Which.
+        /// The operation.
         op: OperationId,
-        /// Where.
+        /// The index of the completion event.
         at: usize,
     },
-    /// Two beginnings, or two ends.
+    /// An operation is invoked or completed twice.
     #[error("operation {} begins or ends a second time at event {at}", .op.0)]
     Twice {
-        /// Which.
+        /// The operation.
         op: OperationId,
-        /// Where.
+        /// The index of the duplicate event.
         at: usize,
     },
     /// Two writes of the same value: a read could not tell them apart.
     #[error("operation {} writes value {value} a second time", .op.0)]
     SameValue {
-        /// The second.
+        /// The second write.
         op: OperationId,
-        /// What both write.
+        /// The duplicate value.
         value: Value,
     },
 }
@@ -40,34 +40,34 @@ pub enum HistoryError {
 /// How an operation ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// Done; a read has found something.
+    /// The operation succeeded; for a read, with the content that it returned.
     Ok(Option<Content>),
-    /// Certainly never done.
+    /// The operation certainly had no effect.
     Fail,
-    /// Perhaps done, perhaps later; also an operation without an end.
+    /// The operation may have taken effect, or may do so later. Includes operations without a completion.
     Unknown,
 }
 
 /// An operation of the history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
-    /// Which.
+    /// The operation's id.
     pub op: OperationId,
-    /// Where.
+    /// The block accessed.
     pub block: Block,
-    /// What.
+    /// Whether it is a read or a write, and the value written.
     pub action: Action,
-    /// The event that began it.
+    /// The index of the invocation event.
     pub start: usize,
-    /// The event that ended it; `usize::MAX` while it may still be under way.
+    /// The index of the completion event; `usize::MAX` if the outcome is unknown.
     pub end: usize,
-    /// How.
+    /// How the operation ended.
     pub outcome: Outcome,
-    /// From beginning to end.
+    /// The latency from invocation to completion.
     pub took_us: u64,
 }
 
-/// Pairs beginnings and ends, in the order of beginning.
+/// Pairs invocations with completions. Returns the operations in invocation order.
 pub(super) fn pair(events: &[Event]) -> Result<Vec<Operation>, HistoryError> {
     let mut all: Vec<Operation> = Vec::new();
     let mut index: HashMap<OperationId, usize> = HashMap::new();
@@ -77,7 +77,7 @@ pub(super) fn pair(events: &[Event]) -> Result<Vec<Operation>, HistoryError> {
                 if index.insert(*op, all.len()).is_some() {
                     return Err(HistoryError::Twice { op: *op, at });
                 }
-                // Its time of beginning stays here until it ends.
+                // `took_us` holds the invocation time until the completion is seen.
                 all.push(Operation {
                     op: *op,
                     block: *block,
@@ -116,7 +116,7 @@ pub(super) fn pair(events: &[Event]) -> Result<Vec<Operation>, HistoryError> {
     Ok(all)
 }
 
-/// One list for each block.
+/// Groups the operations by block.
 pub(super) fn by_block(all: Vec<Operation>) -> Vec<Vec<Operation>> {
     let mut blocks: BTreeMap<Block, Vec<Operation>> = BTreeMap::new();
     for operation in all {
@@ -125,35 +125,35 @@ pub(super) fn by_block(all: Vec<Operation>) -> Vec<Vec<Operation>> {
     blocks.into_values().collect()
 }
 
-/// What a step of a register does.
+/// A register operation, with the value read or written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Step {
     Read(Value),
     Write(Value),
 }
 
-/// An operation of one register that must have its place in the order.
+/// An operation on one register that must be linearised.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Entry {
     pub(super) op: OperationId,
     pub(super) step: Step,
     pub(super) start: Position,
-    /// Of a write that ended unknown: the end of the first read that saw it, for by then it was there.
+    /// The completion. For a write of unknown outcome, the completion of the first read that saw it.
     pub(super) end: Position,
-    /// Whether the client was told that it was done. So was every read here.
+    /// Whether the client got a success reply. Always true for reads.
     pub(super) acknowledged: bool,
 }
 
-/// The operations of one block that an order must explain.
+/// The operations of one block that must be linearised.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Register {
     pub(super) block: Block,
-    /// In the order of beginning.
+    /// In invocation order.
     pub(super) entries: Vec<Entry>,
 }
 
-/// Takes from the operations of one block what says nothing (failed ones, and unknown writes that nobody saw: whatever
-/// order explains the history, it does so without them too, because values are unique) and what nothing can explain.
+/// Builds the register history of one block, and returns impossible reads as findings. Omits failed operations, and
+/// unknown writes that no read saw: values are unique, so those writes cannot affect linearizability.
 pub(super) fn explainable(operations: Vec<Operation>) -> (Register, Vec<Finding>) {
     let block = operations.first().map_or(Block(0), |operation| operation.block);
     let began: HashMap<Value, Position> = operations

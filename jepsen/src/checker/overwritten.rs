@@ -1,7 +1,8 @@
-//! Stale reads and lost writes, found without a search: a read may not return a value that an acknowledged write had
-//! replaced, wholly after the value was there and wholly before the read began.
+//! Finds stale reads and lost writes without a search. A read is stale if an acknowledged write began after the value
+//! read had taken effect, and completed before the read began.
 //!
-//! This finds most of what [`super::linear`] would refuse, and unlike it all of it, each with the write that proves it.
+//! This catches most violations that [`super::linear`] catches, but it does not stop at the first one, and it names the
+//! write that proves each.
 
 use std::collections::HashMap;
 
@@ -11,10 +12,10 @@ use super::{
 };
 use crate::history::Value;
 
-/// More of a kind for one block would only be noise.
+/// Maximum stale reads reported per block; more would only be noise.
 const MOST_FINDINGS: usize = 5;
 
-/// Finds stale reads; if the last read of the block is one, that is a lost write.
+/// Finds stale reads. If the last read of the block is stale, also reports a lost write.
 pub(super) fn check(register: &Register) -> Vec<Finding> {
     let block = register.block;
     let (mut writes, mut reads): (Vec<&Entry>, Vec<&Entry>) =
@@ -23,7 +24,7 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
         writes.iter().map(|write| (value(write), there_by(register, write))).collect();
     writes.retain(|write| write.acknowledged);
     writes.sort_by_key(|write| write.end);
-    // Of the writes that ended by then, the one that began last is the hardest to explain away.
+    // For each prefix of the writes by completion, the write that began last: the strongest witness.
     let mut latest: Vec<&Entry> = Vec::new();
     for write in &writes {
         latest.push(latest.last().copied().filter(|last| last.start > write.start).unwrap_or(write));
@@ -32,7 +33,7 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
     let witness = |read: &Entry| {
         let ended = writes.partition_point(|write| write.end < read.start);
         let write = *latest[..ended].last()?;
-        // The initial value was there before everything.
+        // The initial value has no write, and precedes all writes.
         let overwritten = end_of.get(&value(read)).is_none_or(|end| *end < write.start);
         (overwritten && value(write) != value(read)).then_some(write)
     };
@@ -49,7 +50,7 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
     findings
 }
 
-/// By when a write has certainly taken effect: its own end, or the end of the first read that saw it.
+/// Returns when a write has certainly taken effect: at its completion, or that of an earlier read that saw it.
 fn there_by(register: &Register, write: &Entry) -> Position {
     let seen =
         register.entries.iter().filter(|entry| entry.step == Step::Read(value(write))).map(|entry| entry.end).min();

@@ -1,4 +1,4 @@
-//! The judges on histories made by hand, and against one that tries every order.
+//! Tests the checkers on hand-written histories, and against a brute-force search.
 
 use proptest::{prelude::*, test_runner::Config};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::history::{Block, Content, OperationId, ProcessId, Value, What};
 
-/// Writes histories down briefly. Each operation gets the next number.
+/// A builder for histories. Operations are numbered consecutively.
 #[derive(Default)]
 struct Script {
     events: Vec<Event>,
@@ -163,7 +163,7 @@ fn a_lost_write_is_found_also_where_nothing_was_there_before() {
 
 #[test]
 fn a_write_that_comes_back_from_the_dead_is_found() {
-    // The write was acknowledged once: its being sent again must not undo a newer one.
+    // A replay of an acknowledged write must not overwrite a newer one.
     let mut script = Script::default();
     script.write(1);
     script.read(1);
@@ -220,7 +220,7 @@ fn what_no_recorder_writes_is_refused() {
 
 #[test]
 fn a_long_history_with_many_clients_is_judged() {
-    // Eight clients overlap all the time; a search that tried orders one by one would not end.
+    // Eight writes overlap at all times; a search that tried each order would not finish.
     let mut script = Script::default();
     let mut under_way = std::collections::VecDeque::new();
     for value in 1..200 {
@@ -236,11 +236,11 @@ fn a_long_history_with_many_clients_is_judged() {
     assert!(script.findings().iter().any(is_not_linearizable));
 }
 
-/// Tries every order in which each operation comes after all that ended before it began.
+/// Checks linearizability by trying every order that respects real-time precedence.
 fn brute_force(all: &[Operation]) -> bool {
     fn search(all: &[Operation], placed: u32, value: Value) -> bool {
         let left = |index: usize| placed & (1 << index) == 0;
-        // Unknown operations need no place, failed ones must have none.
+        // Unknown operations may be linearised but need not be; failed ones must not be.
         let mut owed = (0..all.len()).filter(|index| left(*index) && matches!(all[*index].outcome, Outcome::Ok(_)));
         if owed.next().is_none() {
             return true;
@@ -262,7 +262,7 @@ fn brute_force(all: &[Operation]) -> bool {
     search(all, 0, Value::INITIAL)
 }
 
-/// A tiny history: operations with any intervals; writes write their own number plus one, reads see anything.
+/// Generates a tiny history with arbitrary overlaps. Write `n` stores `n + 1`; reads return arbitrary values.
 fn tiny() -> impl Strategy<Value = Vec<Event>> {
     (2_usize..=7)
         .prop_flat_map(|count| {
@@ -305,7 +305,7 @@ proptest! {
         let (register, broken) = register(&events);
         let found = broken.is_empty() && linear::check(&register).is_ok();
         prop_assert_eq!(found, right, "{:#?}", events);
-        // The quick judge never accuses wrongly.
+        // The stale-read checker has no false positives.
         prop_assert!(!right || overwritten::check(&register).is_empty(), "{:#?}", events);
     }
 }

@@ -1,8 +1,8 @@
-//! Runs `pflex` commands from a thread of its own, while the nemesis has the cluster.
+//! Runs `pflex` commands from another thread while the nemesis holds the cluster.
 
 use std::process::{Command, Stdio};
 
-/// The administrator's command line, with its host and environment.
+/// A template for `pflex` commands, with the admin host and environment.
 #[derive(Debug)]
 pub struct Admin(pub(super) Command);
 
@@ -10,7 +10,7 @@ impl Admin {
     /// Runs a command and returns its stdout.
     ///
     /// # Errors
-    /// With what it said, when it does not end well.
+    /// The command's stderr, if it fails.
     pub fn run(&self, words: &str) -> Result<String, String> {
         let mut command = Command::new(self.0.get_program());
         command.args(self.0.get_args()).args(words.split_whitespace()).stdin(Stdio::null());

@@ -1,5 +1,5 @@
-//! A cluster whose processes have a host each: configuration files like the samples in `deploy/`, and the steps by which an
-//! operator makes such a cluster. One more host is the administrator's; commands run there, and nothing ever cuts it off.
+//! Sets up a cluster with one host (network namespace) per process, using configuration files like the samples in
+//! `deploy/` and an operator's commands. Commands run on an additional admin host, which is never partitioned.
 
 use std::{
     fmt::Write as _,
@@ -14,14 +14,14 @@ use crate::{
     network::{Host, Network, Rule},
 };
 
-/// Compilers may run beside; a cluster that never comes to be is told apart from a slow one by this.
+/// Timeout for the cluster to come up. Generous, because builds may be running on the same machine.
 const FOUNDING: Duration = Duration::from_secs(300);
 const SOCKET: &str = "nbd";
-/// Sparse: it takes what is written.
+/// The size of each device. The file is sparse, so it uses only the space that is written.
 const DEVICE_BYTES: u64 = 4 << 30;
 
 impl Cluster {
-    /// Makes the hosts and the cluster on them.
+    /// Creates the hosts and bootstraps the cluster on them.
     pub(super) fn found_on_hosts(&mut self) -> Result<(), ClusterError> {
         let processes = self.processes();
         let names = processes.iter().map(ToString::to_string).chain(["admin".to_owned()]).collect();
@@ -45,7 +45,7 @@ impl Cluster {
             self.expect(&format!("{} add {}", one.role, one), domain)?;
             self.start_one(one)?;
         }
-        // A pool places its groups when it is made, on the devices that are there.
+        // Wait for all devices: a new pool places its PGs on the devices that exist at that time.
         self.wait_for(
             FOUNDING,
             || match self.expect("device list -o name", &[]) {
@@ -61,7 +61,7 @@ impl Cluster {
         self.wait_until_healthy(FOUNDING, &|| false)
     }
 
-    /// Starts what does not run, each on its host, and waits until all is healthy.
+    /// Starts all stopped processes on their hosts, and waits until the cluster is healthy.
     pub(super) fn up_on_hosts(&mut self) -> Result<(), ClusterError> {
         for process in self.processes() {
             if self.find(process).is_none() {
@@ -74,7 +74,7 @@ impl Cluster {
     /// Breaks these links, and heals all others.
     ///
     /// # Errors
-    /// When the processes have no hosts of their own, or these do not obey.
+    /// If the processes have no hosts of their own, or the firewall rules cannot be applied.
     pub fn set_broken(&self, links: &[Link]) -> Result<(), ClusterError> {
         let network = self.network.as_ref().ok_or(ClusterError::NoHosts)?;
         let rules: Vec<_> = links
@@ -84,10 +84,10 @@ impl Cluster {
         Ok(network.set_rules(&rules)?)
     }
 
-    /// Heals all links, if there are some.
+    /// Heals all links. Does nothing on a single host.
     ///
     /// # Errors
-    /// When the hosts do not obey.
+    /// If the firewall rules cannot be applied.
     pub fn heal(&self) -> Result<(), ClusterError> {
         if self.network.is_some() { self.set_broken(&[]) } else { Ok(()) }
     }
@@ -96,18 +96,18 @@ impl Cluster {
         host(process, &self.processes())
     }
 
-    /// Where a client on no host reaches an SDC.
+    /// Returns an SDC's NBD unix socket, which is reachable from outside the network namespaces.
     pub(super) fn nbd_socket(&self, index: u32) -> PathBuf {
         self.process_dir(Process { role: Role::Sdc, index }).join(SOCKET)
     }
 
-    /// The MDMs, as commands want them.
+    /// Returns the MDM addresses in the format of `PFLEX_MDM`.
     pub(super) fn members(&self) -> String {
         members(&self.processes()).join(",")
     }
 }
 
-/// Hosts are made in the order of the processes.
+/// Returns the host of a process: hosts are created in the order of the processes.
 fn host(process: Process, all: &[Process]) -> Host {
     Host(all.iter().position(|one| *one == process).expect("one of the cluster") as u8)
 }
@@ -117,7 +117,7 @@ fn members(all: &[Process]) -> Vec<String> {
     mdms.map(|mdm| format!("{}:{}", host(*mdm, all).address(), port::API)).collect()
 }
 
-/// The configuration of one process; paths that need no absolute one are seen from its directory.
+/// Returns the configuration file of one process. Relative paths resolve against the process's directory.
 fn config(process: Process, all: &[Process], cluster: &str, dir: &Path) -> String {
     let address = host(process, all).address();
     let path = |name: &str| dir.join(name).display().to_string();
@@ -152,7 +152,7 @@ fn config(process: Process, all: &[Process], cluster: &str, dir: &Path) -> Strin
         }
         Role::Sdc => {
             let ports = [("control", port::SDC_CONTROL), ("management", port::SDC_MANAGEMENT), ("nbd", port::NBD)];
-            // A socket's path may not be long; it is seen from where the process runs.
+            // Relative to the working directory, because the length of a unix socket path is limited.
             format!("{}nbd_socket = {SOCKET:?}\n", common(&ports))
         }
     }

@@ -1,9 +1,10 @@
-//! A whole cluster of real processes in one directory, driven by `pflex` commands and hurt by signals.
+//! A cluster of real processes in one directory, driven by `pflex` commands, with faults injected by signals.
 //!
-//! `pflex up` makes it and brings it back; single processes are started as `up` would. Or each process has a host of its own
-//! ([`hosts`]), and an operator's steps make the cluster. Signals go by a process handle that
-//! was checked against the pid file and the command line first ([`process`]), so nobody else is ever hit. When a
-//! [`Cluster`] is dropped all its processes are killed; its directory goes too, unless somebody wants the logs.
+//! By default `pflex up` creates and restarts the cluster, and single processes are started the way `up` would start
+//! them. Alternatively each process runs in its own network namespace ([`hosts`]), and the cluster is set up with an
+//! operator's commands. Signals are sent through a pidfd that was verified against the pid file and the command line
+//! ([`process`]), so no other process is ever hit. Dropping a [`Cluster`] kills all its processes and removes its
+//! directory, unless the logs are to be kept.
 
 mod admin;
 mod hosts;
@@ -30,23 +31,23 @@ use crate::{
     network::{Host, Network, NetworkError},
 };
 
-/// Two runs at the same moment may find the same ports free; the later one looks again.
+/// Maximum port offsets to try: concurrent runs may pick the same free ports, and the later one must retry.
 const MOST_PORT_TRIES: u16 = 40;
-/// The status with which `pflex` refuses what is in the way.
+/// The exit status of `pflex` for a conflict, such as a port in use.
 const EXIT_CONFLICT: i32 = 4;
-/// SIGKILL needs no cooperation, only the end of a system call.
+/// Timeout for a process to exit after SIGKILL, which waits only for its current system call.
 const DYING: Duration = Duration::from_secs(20);
-/// A daemon writes its pid before anything else.
+/// Timeout for a new daemon to write its pid file, which is the first thing that it does.
 const STARTING: Duration = Duration::from_secs(60);
 const STARTING_PERIOD: Duration = Duration::from_millis(5);
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
-/// What of a log is quoted.
+/// The number of log lines quoted for a process that exited unexpectedly.
 const LAST_LINES: usize = 4;
 
-/// What can go wrong.
+/// Why an operation on the test cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// A file or process of ours.
+    /// A file or process operation of the harness failed.
     #[error("{what}: {source}")]
     Io {
         /// What was tried.
@@ -54,20 +55,20 @@ pub enum ClusterError {
         /// Why it failed.
         source: io::Error,
     },
-    /// A `pflex` command ended badly.
+    /// A `pflex` command failed.
     #[error("pflex {command}: exit status {status:?}: {stderr}")]
     Command {
         /// Its arguments.
         command: String,
         /// Its exit status.
         status: Option<i32>,
-        /// What it said.
+        /// Its stderr and stdout.
         stderr: String,
     },
-    /// A process that should run does not.
+    /// A process that should be running is not.
     #[error("{0} does not run")]
     NotRunning(Process),
-    /// A killed process does not go.
+    /// A killed process did not exit in time.
     #[error("{0} was killed and is still there")]
     Undying(Process),
     /// No leader is known.
@@ -76,10 +77,10 @@ pub enum ClusterError {
     /// All ports are taken.
     #[error("no free ports in {MOST_PORT_TRIES} tries")]
     NoPorts,
-    /// Links can break only where there are some.
+    /// A network fault was requested, but all processes share one host.
     #[error("all processes are on one host, so there is no network to break")]
     NoHosts,
-    /// The network between hosts.
+    /// Setting up or changing the test network failed.
     #[error("test hosts: {0}")]
     Network(#[from] NetworkError),
 }
@@ -89,12 +90,12 @@ fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> ClusterError {
     move |source| ClusterError::Io { what, source }
 }
 
-/// What to start.
+/// The size and location of the cluster to start.
 #[derive(Clone, Debug)]
 pub struct Shape {
     /// The `pflex` binary.
     pub pflex: PathBuf,
-    /// Where; it must not exist, or be empty.
+    /// The cluster's directory; it must be absent or empty.
     pub dir: PathBuf,
     /// How many metadata managers.
     pub mdm: u32,
@@ -102,38 +103,38 @@ pub struct Shape {
     pub sds: u32,
     /// How many clients with an NBD server.
     pub sdc: u32,
-    /// Where to look for free ports first.
+    /// Seeds the search for free ports.
     pub seed: u64,
-    /// Whether each process has a host of its own, whose links can break.
+    /// Whether each process gets its own network namespace, so that links between them can be broken.
     pub hosts: bool,
 }
 
-/// A cluster that runs, or lies in ruins.
+/// A test cluster, whose processes may be running, paused or dead.
 #[derive(Debug)]
 pub struct Cluster {
     shape: Shape,
     port_offset: u16,
-    /// Those started one by one; ours to reap.
+    /// The processes that were started individually, which the harness must reap.
     children: Vec<(Process, Child)>,
-    /// Those that were not killed since they were last started: any of them that is gone ended by itself.
+    /// The processes not killed since their last start. If one of them is missing, it exited unexpectedly.
     expected: BTreeSet<Process>,
     keep: bool,
-    /// Between hosts, if they have some. Removed after the processes.
+    /// The test network, if processes have their own hosts. Removed after the processes are killed.
     network: Option<Network>,
 }
 
 impl Cluster {
-    /// Makes a cluster and waits until it is healthy.
+    /// Creates a cluster and waits until it is healthy.
     ///
     /// # Errors
-    /// Any; nothing stays running.
+    /// If any step fails; no process is left running.
     pub fn start(shape: Shape) -> Result<Self, ClusterError> {
         fs::create_dir_all(&shape.dir).map_err(failed(format!("make {}", shape.dir.display())))?;
         let mut cluster =
             Self { shape, port_offset: 0, children: Vec::new(), expected: BTreeSet::new(), keep: false, network: None };
         if cluster.shape.hosts {
             let founded = cluster.found_on_hosts().and_then(|()| cluster.be_patient());
-            // Without a network there is nothing to look at.
+            // If the network was never created, there are no logs worth keeping.
             cluster.keep = founded.is_err() && cluster.network.is_some();
             return founded.map(|()| cluster);
         }
@@ -154,13 +155,13 @@ impl Cluster {
         Err(ClusterError::NoPorts)
     }
 
-    /// The faults of an hour make any server one that keeps failing: it would be kept out for longer than a round may take to
-    /// heal.
+    /// Caps the readmission backoff. In a long run every server looks like a flapping one, and would be kept out for
+    /// longer than a round may take to heal.
     fn be_patient(&self) -> Result<(), ClusterError> {
         self.expect("settings set readmission.most_ms=5000", &[]).map(drop)
     }
 
-    /// All its processes.
+    /// Returns all processes of the cluster, running or not.
     pub fn processes(&self) -> Vec<Process> {
         let of = |role, count| (0..count).map(move |index| Process { role, index });
         of(Role::Mdm, self.shape.mdm)
@@ -169,10 +170,10 @@ impl Cluster {
             .collect()
     }
 
-    /// Starts what does not run and waits until all is healthy.
+    /// Starts all stopped processes and waits until the cluster is healthy.
     ///
     /// # Errors
-    /// When that takes too long, or something does not start.
+    /// If a process does not start, or on timeout.
     pub fn up(&mut self) -> Result<(), ClusterError> {
         let Shape { mdm, sds, sdc, .. } = &self.shape;
         let (mdm, sds, sdc) = (mdm.to_string(), sds.to_string(), sdc.to_string());
@@ -182,12 +183,12 @@ impl Cluster {
             None => self.expect("up --timeout 5m", &flags).map(drop),
             Some(_) => self.up_on_hosts(),
         };
-        // Also when it failed: what it started is there, and by now must stay.
+        // Even after a failure, the processes that did start are expected to keep running.
         self.expected = self.processes().into_iter().filter(|process| self.find(*process).is_some()).collect();
         outcome
     }
 
-    /// Makes a volume, mapped to all clients; returns where it is exported.
+    /// Creates a volume and maps it to all SDCs. Returns their NBD addresses.
     ///
     /// # Errors
     /// When a command fails.
@@ -203,10 +204,10 @@ impl Cluster {
         (0..self.shape.sdc).map(map).collect()
     }
 
-    /// Ends a process at once and waits until it is gone.
+    /// Kills a process with SIGKILL and waits until it has exited.
     ///
     /// # Errors
-    /// When it did not run, or does not go.
+    /// If the process was not running, or does not exit.
     pub fn kill(&mut self, process: Process) -> Result<(), ClusterError> {
         let found = self.find(process).ok_or(ClusterError::NotRunning(process))?;
         self.expected.remove(&process);
@@ -214,10 +215,10 @@ impl Cluster {
         self.wait_until_gone(process, &found)
     }
 
-    /// Ends all processes at the same moment, as far as one thread can, and waits until they are gone.
+    /// Kills all processes as simultaneously as possible, and waits until they have exited.
     ///
     /// # Errors
-    /// When one does not go.
+    /// If a process does not exit.
     pub fn kill_all(&mut self) -> Result<(), ClusterError> {
         self.expected.clear();
         let all = self.processes();
@@ -234,18 +235,18 @@ impl Cluster {
         if gone { Ok(()) } else { Err(ClusterError::Undying(process)) }
     }
 
-    /// Stops a process where it is, with all its connections open.
+    /// Freezes a process with SIGSTOP, leaving its connections open.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If the process is not running.
     pub fn pause(&self, process: Process) -> Result<(), ClusterError> {
         self.signal(process, Signal::STOP)
     }
 
-    /// Lets a paused process go on.
+    /// Resumes a paused process with SIGCONT.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If the process is not running.
     pub fn resume(&self, process: Process) -> Result<(), ClusterError> {
         self.signal(process, Signal::CONT)
     }
@@ -255,11 +256,11 @@ impl Cluster {
         found.signal(signal).map_err(failed(format!("signal {process}")))
     }
 
-    /// Starts one process as `up` would, and waits until it is known by its pid file: an `up` right afterwards would not
-    /// see it otherwise, and stumble over its ports. If it ends instead, [`Self::take_fallen`] tells.
+    /// Starts one process the way `up` would, and waits for its pid file: otherwise a following `up` would start it
+    /// again and hit a port conflict. If the process exits instead, [`Self::take_fallen`] reports that.
     ///
     /// # Errors
-    /// When it cannot be spawned.
+    /// If the process cannot be spawned.
     pub fn start_one(&mut self, process: Process) -> Result<(), ClusterError> {
         self.reap();
         let what = || format!("start {process}");
@@ -280,7 +281,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Processes that ended though nobody killed them, with the last lines of their logs. Each is told once.
+    /// Returns the processes that exited without being killed, with their last log lines. Each is reported once.
     pub fn take_fallen(&mut self) -> Vec<(Process, String)> {
         self.reap();
         let started: BTreeSet<_> = self.children.iter().map(|(process, _)| *process).collect();
@@ -292,7 +293,7 @@ impl Cluster {
         fallen.into_iter().map(|process| (process, self.last_lines(process))).collect()
     }
 
-    /// Lines of all logs that only a bug writes.
+    /// Returns the panic messages in all logs.
     pub fn panics(&self) -> Vec<String> {
         let mut found = Vec::new();
         for process in self.processes() {
@@ -305,10 +306,10 @@ impl Cluster {
         found
     }
 
-    /// The process of the MDM that leads.
+    /// Returns the process of the MDM leader.
     ///
     /// # Errors
-    /// When nobody does, or nobody says.
+    /// If there is no leader, or the status query fails.
     pub fn leader(&self) -> Result<Process, ClusterError> {
         let json = self.expect("cluster status -o json --timeout 5s", &[])?;
         let json: serde_json::Value =
@@ -317,23 +318,23 @@ impl Cluster {
         Ok(Process { role: Role::Mdm, index: id as u32 - 1 })
     }
 
-    /// The names of the servers that are not alive, as the MDM that leads sees it.
+    /// Returns the names of the servers that the MDM leader considers down.
     ///
     /// # Errors
-    /// When nobody says.
+    /// If the query fails.
     pub fn lost_servers(&self) -> Result<Vec<String>, ClusterError> {
         let rows = self.rows("sds list -o json --timeout 5s", &[])?;
         let lost = rows.iter().filter(|row| row["alive"] != true);
         Ok(lost.filter_map(|row| Some(row["name"].as_str()?.to_owned())).collect())
     }
 
-    /// The chunks of a volume of which a server has an in-sync copy.
+    /// Returns the chunks of a volume for which `server` has an in-sync replica.
     ///
     /// # Errors
-    /// When nobody says.
+    /// If the query fails.
     pub fn chunks_of(&self, volume: &str, server: Process) -> Result<BTreeSet<u64>, ClusterError> {
         let rows = self.rows("volume chunks -o json", &[volume])?;
-        // A copy is SERVER/DEVICE.
+        // A replica is listed as SERVER/DEVICE.
         let on = format!("{server}/");
         let is_there = |copy: &serde_json::Value| copy.as_str().is_some_and(|copy| copy.starts_with(&on));
         let held =
@@ -345,23 +346,23 @@ impl Cluster {
         serde_json::from_str(&self.expect(words, more)?).map_err(|error| failed(format!("read {words}"))(error.into()))
     }
 
-    /// Whether `status --check` finds nothing to complain about; if it does, what.
+    /// Checks the cluster's health with `status --check`.
     ///
     /// # Errors
-    /// With its output.
+    /// The command's output, if the cluster is not healthy.
     pub fn health(&self) -> Result<(), ClusterError> {
         self.expect("status --check --timeout 5s", &[]).map(drop)
     }
 
-    /// Waits until it is healthy, but no longer than `limit` or until `stop` says so.
+    /// Waits until the cluster is healthy, for at most `limit` or until `stop` returns true.
     ///
     /// # Errors
-    /// With the last complaint.
+    /// The last failed health check.
     pub fn wait_until_healthy(&self, limit: Duration, stop: &dyn Fn() -> bool) -> Result<(), ClusterError> {
         self.wait_for(limit, || self.health(), stop)
     }
 
-    /// Asks until all is well, but no longer than `limit` or until `stop` says so.
+    /// Polls `ask` until it succeeds, for at most `limit` or until `stop` returns true.
     fn wait_for(
         &self,
         limit: Duration,
@@ -383,16 +384,16 @@ impl Cluster {
         self.keep = true;
     }
 
-    /// Runs a command that must end well; returns its stdout.
+    /// Runs a `pflex` command and returns its stdout.
     ///
     /// # Errors
-    /// When it does not.
+    /// If the command cannot be run or exits with an error.
     pub fn expect(&self, words: &str, more: &[&str]) -> Result<String, ClusterError> {
         let output = self.pflex(words, more).map_err(failed(format!("run pflex {words}")))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        // `status --check` complains on stdout.
+        // `status --check` reports problems on stdout.
         let said = [&output.stderr[..], &output.stdout[..]].map(|text| String::from_utf8_lossy(text).trim().to_owned());
         Err(ClusterError::Command {
             command: [&[words], more].concat().join(" "),
@@ -405,9 +406,9 @@ impl Cluster {
         self.admin().0.args(words.split_whitespace()).args(more).stdin(Stdio::null()).output()
     }
 
-    /// The command line, for another thread.
+    /// Returns a handle with which another thread can run `pflex` commands.
     pub fn admin(&self) -> Admin {
-        // The administrator's host is the one after all others.
+        // The admin host comes after the hosts of all processes.
         let mut command = self.binary(|| Host(self.processes().len() as u8));
         self.environment(&mut command);
         if self.network.is_some() {
@@ -416,7 +417,7 @@ impl Cluster {
         Admin(command)
     }
 
-    /// The binary, on this host if there are several.
+    /// Returns a command for the `pflex` binary, which runs on `host` if processes have their own hosts.
     fn binary(&self, host: impl FnOnce() -> Host) -> Command {
         match &self.network {
             None => Command::new(&self.shape.pflex),
@@ -424,7 +425,7 @@ impl Cluster {
         }
     }
 
-    /// Its own client configuration, so that it neither sees nor changes the user's.
+    /// Sets a private environment, so that the command neither reads nor changes the user's client configuration.
     fn environment(&self, command: &mut Command) {
         command.env_clear().env("HOME", &self.shape.dir).env("XDG_CONFIG_HOME", self.shape.dir.join("client"));
         for name in ["PFLEX_LOG", "RUST_BACKTRACE"] {
@@ -465,7 +466,7 @@ impl Cluster {
         self.children.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
     }
 
-    /// Where it lives.
+    /// Returns the cluster's directory.
     pub fn dir(&self) -> &Path {
         &self.shape.dir
     }
@@ -476,7 +477,7 @@ impl Drop for Cluster {
         if let Err(error) = self.kill_all() {
             eprintln!("warning: {error}");
         }
-        // A process that has no pid file yet is known by its handle only.
+        // `kill_all` misses a process that has not written its pid file yet.
         for (_, child) in &mut self.children {
             drop(child.kill());
             drop(child.wait());

@@ -1,18 +1,18 @@
-//! The ports of the daemons, the same on each host; on one host those of `up` are these plus an offset.
+//! The daemons' default ports. With separate hosts they are used as they are; on a single host `up` adds an offset.
 
-/// An MDM's, for clients.
+/// The MDM's client API.
 pub const API: u16 = 8001;
-/// An MDM's, for the other MDMs.
+/// The MDM's Raft port, for the other MDMs.
 pub const RAFT: u16 = 8002;
-/// An SDS's block IO, replication and leases.
+/// The SDS's data port: block IO, replication and leases.
 pub const DATA: u16 = 9700;
-/// An SDS's, for the MDMs.
+/// The SDS's control port, for the MDMs.
 pub const SDS_CONTROL: u16 = 9100;
-/// An SDS's, for people.
+/// The SDS's management port, for operators.
 pub const SDS_MANAGEMENT: u16 = 9200;
-/// An SDC's, for the MDMs.
+/// The SDC's control port, for the MDMs.
 pub const SDC_CONTROL: u16 = 8003;
-/// An SDC's, for people.
+/// The SDC's management port, for operators.
 pub const SDC_MANAGEMENT: u16 = 8004;
-/// An SDC's, for applications.
+/// The SDC's NBD port, for applications.
 pub const NBD: u16 = 8005;

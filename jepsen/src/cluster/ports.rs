@@ -1,5 +1,5 @@
-//! Ports of a cluster: those of `pflex up` plus an offset, all below the range from which the kernel takes the local ports
-//! of outgoing connections: a restarted daemon must find its port free.
+//! Chooses the port offset for `pflex up`. All ports stay below the kernel's ephemeral range, so that a restarted
+//! daemon never finds its port taken by an outgoing connection.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
@@ -8,29 +8,29 @@ use super::{
     process::{Process, Role},
 };
 
-/// Linux gives outgoing connections ports from here on (`net.ipv4.ip_local_port_range`).
+/// The start of Linux's ephemeral port range (`net.ipv4.ip_local_port_range`).
 const FIRST_LOCAL_PORT: u16 = 32_768;
 /// The highest port of `up`'s scheme without an offset.
 const HIGHEST_PORT: u16 = 9_799;
-/// Ports below this one are where people start services by hand.
+/// Lower offsets could collide with services started by hand.
 const LEAST_OFFSET: u16 = 4_000;
 const MOST_OFFSET: u16 = FIRST_LOCAL_PORT - 1 - HIGHEST_PORT;
-/// A prime: tries of one run, and runs side by side, spread over the range.
+/// A prime, so that retries and concurrent runs spread over the range.
 const STRIDE: u64 = 1_237;
 
-/// The offset to try: runs side by side begin at different places.
+/// Returns the offset for one attempt. The pid is mixed in, so that concurrent runs start at different offsets.
 pub(super) fn offset(seed: u64, attempt: u16) -> u16 {
     let place =
         seed.wrapping_add(u64::from(std::process::id()).wrapping_mul(131)).wrapping_add(STRIDE * u64::from(attempt));
     LEAST_OFFSET + (place % u64::from(MOST_OFFSET - LEAST_OFFSET)) as u16
 }
 
-/// The NBD server of a client.
+/// Returns the NBD address of the SDC with this index.
 pub(super) fn nbd(offset: u16, index: u32) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port::NBD + 10 * index as u16 + offset).into()
 }
 
-/// Whether nobody listens on any port of these processes.
+/// Whether all ports of these processes are free.
 pub(super) fn are_free(processes: &[Process], offset: u16) -> bool {
     let mut ports = processes.iter().flat_map(|process| of(*process));
     ports.all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port + offset)).is_ok())

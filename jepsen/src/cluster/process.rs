@@ -1,4 +1,4 @@
-//! Finding and signalling one process of the cluster, and never another.
+//! Finds and signals a process of the cluster, safe against pid reuse.
 
 use std::{fmt, fs, io, os::fd::OwnedFd, path::Path, time::Duration};
 
@@ -7,7 +7,7 @@ use rustix::{
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 
-/// What a process is.
+/// The kind of daemon.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
     /// Metadata manager.
@@ -28,12 +28,12 @@ impl fmt::Display for Role {
     }
 }
 
-/// One process. Its directory and its object in the cluster have the name that it is displayed by.
+/// Identifies one daemon. Its display name is also the name of its directory and of its object in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Process {
-    /// What it is.
+    /// The kind of daemon.
     pub role: Role,
-    /// Which of them, from 0; names count from 1.
+    /// The index within the role, from 0; names count from 1.
     pub index: u32,
 }
 
@@ -43,28 +43,28 @@ impl fmt::Display for Process {
     }
 }
 
-/// A process that ran when looked at; refers to it and never to a later one with its number.
+/// A pidfd for a process that was running when it was found. Never refers to a later process with the same pid.
 #[derive(Debug)]
 pub struct Running {
     handle: OwnedFd,
 }
 
 impl Running {
-    /// The process that wrote `pid_file`, if it runs with `config` on its command line. A dead one has no command line,
-    /// even if nobody has waited for it yet.
+    /// Finds the process that wrote `pid_file`, if it is running with `config` on its command line. A zombie has no
+    /// command line, so it is not found.
     pub fn find(pid_file: &Path, config: &Path) -> Option<Self> {
         let pid: i32 = fs::read_to_string(pid_file).ok()?.trim().parse().ok()?;
         let handle = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
-        // Looked at after the handle was taken: if it is ours now, so is what the handle refers to.
+        // Checked after opening the pidfd: if the pid still belongs to the daemon, the pidfd refers to it too.
         let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let config = config.as_os_str().as_encoded_bytes();
         command.split(|byte| *byte == 0).any(|word| word == config).then_some(Self { handle })
     }
 
-    /// Sends a signal; to a process that has ended it is nothing.
+    /// Sends a signal. Does nothing if the process has exited.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// If the system call fails.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         match pidfd_send_signal(&self.handle, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -72,10 +72,10 @@ impl Running {
         }
     }
 
-    /// Waits until it has ended; returns whether it did.
+    /// Waits up to `limit` for the process to exit, and returns whether it did.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// If the system call fails.
     pub fn wait(&self, limit: Duration) -> io::Result<bool> {
         let timeout = Timespec { tv_sec: limit.as_secs() as i64, tv_nsec: limit.subsec_nanos().into() };
         loop {
@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    /// `sleep` with a further argument that stands for a configuration file.
+    /// Spawns a shell that blocks on stdin, with `config` on its command line.
     fn sleeper(config: &Path) -> Child {
         Command::new("sh").args(["-c", "read line"]).arg(config).stdin(std::process::Stdio::piped()).spawn().unwrap()
     }
@@ -107,7 +107,7 @@ mod tests {
         let mut child = sleeper(&config);
         fs::write(&pid_file, format!("{}\n", child.id())).unwrap();
         assert!(Running::find(&pid_file, &dir.path().join("other")).is_none(), "somebody else's number");
-        // It shows its command line a moment after it was spawned.
+        // The command line appears in `/proc` shortly after the spawn.
         let found = std::iter::repeat_with(|| Running::find(&pid_file, &config)).flatten().next().expect("endless");
         assert!(!found.wait(Duration::ZERO).unwrap());
         found.signal(Signal::KILL).unwrap();

@@ -1,8 +1,9 @@
-//! The history: what clients asked for and were told, and what was done to the cluster, in one order.
+//! The history: client invocations, their completions and injected faults, in one total order.
 //!
-//! An operation is an `Invoke`, recorded before the first byte of its request leaves, and at most one end, recorded after
-//! the last byte of its answer came. The recorded interval is therefore never shorter than the real one, so a checker that
-//! trusts the order of events accuses nobody wrongly. The order is that of the list; times are for people.
+//! An operation is an `Invoke`, recorded before the first byte of its request is sent, and at most one completion,
+//! recorded after the last byte of its reply arrived. The recorded interval therefore contains the real one, so a
+//! checker that relies on event order has no false positives. The order is that of the list; timestamps do not affect
+//! it.
 
 mod recorder;
 mod stall;
@@ -14,24 +15,24 @@ use serde::{Deserialize, Serialize};
 pub use recorder::{Recorder, load};
 pub use stall::{Stall, stall};
 
-/// One operation; unique in a history, in the order of invocation.
+/// Identifies an operation. Assigned in invocation order, and unique within a history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct OperationId(pub u64);
 
-/// One sequence of operations, each begun after the one before has ended. A client whose operation ended unknown goes on
-/// as another process, because that operation may still be under way.
+/// A logical process in Jepsen's sense: a sequence of non-overlapping operations. After an operation with an unknown
+/// outcome, a client continues under a new id, because that operation may still be in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ProcessId(pub u32);
 
-/// A block of the workload, counted from 0; where it lies in the volume is the workload's business.
+/// A block of the workload, counted from 0. The workload maps it to a volume offset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Block(pub u64);
 
-/// What a write puts in a block. No two writes of a run have the same, so a read names the write it saw.
+/// The value that a write stores in a block. Unique within a run, so a read identifies the write that it saw.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Value(pub u64);
 
-/// Values of one client; enough for days, and it keeps them readable: client 3's 17th write is 3000000017.
+/// The size of each client's value range: enough for days, and readable, since client 3's 17th write is 3000000017.
 const VALUES_OF_A_CLIENT: u64 = 1_000_000_000;
 
 impl Value {
@@ -54,7 +55,7 @@ impl fmt::Display for Value {
     }
 }
 
-/// What was asked for.
+/// The operation that a client invokes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
@@ -64,55 +65,55 @@ pub enum Action {
     Write(Value),
 }
 
-/// What a read found.
+/// The data that a read returned.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Content {
-    /// All of one write, made for this block.
+    /// The complete data of one write to this block.
     Whole(Value),
-    /// Anything else, in words: parts of several writes, another block's content, or bytes nobody wrote.
+    /// A description of anything else: a mix of writes, another block's data, or bytes that were never written.
     Broken(String),
 }
 
-/// What happened.
+/// The kinds of events in a history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum What {
     /// An operation is about to be sent.
     Invoke {
-        /// Which.
+        /// The operation's id.
         op: OperationId,
-        /// Whose.
+        /// The logical process that invokes the operation.
         process: ProcessId,
-        /// Where.
+        /// The block accessed.
         block: Block,
-        /// What.
+        /// Whether it is a read or a write, and the value written.
         action: Action,
     },
-    /// It was done; `content` is there for reads only.
+    /// The operation succeeded.
     Ok {
-        /// Which.
+        /// The operation's id.
         op: OperationId,
-        /// What a read found.
+        /// The data that a read returned; `None` for a write.
         content: Option<Content>,
     },
-    /// It was certainly not done, nor will it be.
+    /// The operation failed, and certainly has no effect.
     Fail {
-        /// Which.
+        /// The operation's id.
         op: OperationId,
-        /// What the client was told.
+        /// The error that the client got.
         why: String,
     },
-    /// It may have been done, or may be done later, or never.
+    /// The operation may have taken effect, may do so later, or never.
     Unknown {
-        /// Which.
+        /// The operation's id.
         op: OperationId,
-        /// What the client was told.
+        /// The error that the client got.
         why: String,
     },
-    /// Something was done to the cluster.
+    /// A fault was injected or healed, or the harness noted progress.
     Fault {
-        /// In words.
+        /// A human-readable description.
         text: String,
     },
 }
@@ -122,7 +123,7 @@ pub enum What {
 pub struct Event {
     /// Monotonic time since the run began.
     pub at_us: u64,
-    /// What happened then.
+    /// The event itself.
     #[serde(flatten)]
     pub what: What,
 }

@@ -1,4 +1,4 @@
-//! Writes the history down as it happens: in memory for the checkers, and as JSON lines for people and for a run that dies.
+//! Records the history in memory for the checkers, and as JSON lines on disk for inspection, also after a crash.
 
 use std::{
     fs::File,
@@ -10,7 +10,7 @@ use std::{
 
 use super::{Action, Block, Event, OperationId, ProcessId, What};
 
-/// Shared by all clients and the nemesis. The lock gives events their one order.
+/// The history recorder, shared by all clients and the nemesis. Its lock totally orders the events.
 #[derive(Debug)]
 pub struct Recorder {
     started: Instant,
@@ -43,17 +43,17 @@ impl Recorder {
         })
     }
 
-    /// Records an end, or a fault.
+    /// Records a completion or a fault.
     pub fn record(&self, what: What) {
         self.with(|_| (what, ()));
     }
 
-    /// Records what was done to the cluster.
+    /// Records a fault or a progress note.
     pub fn fault(&self, text: impl Into<String>) {
         self.record(What::Fault { text: text.into() });
     }
 
-    /// Now, as the events of now have it.
+    /// Returns the current time on the clock of the event timestamps.
     pub fn now_us(&self) -> u64 {
         self.started.elapsed().as_micros() as u64
     }
@@ -74,11 +74,11 @@ impl Recorder {
         // Inside the lock, so that times and order agree.
         let at_us = self.started.elapsed().as_micros() as u64;
         let event = Event { at_us, what };
-        // The copy in memory is what is judged; a full disk shows when the file is flushed.
+        // The checkers use the in-memory copy; a write error surfaces when the file is flushed.
         if serde_json::to_writer(&mut inner.file, &event).is_ok() {
             drop(inner.file.write_all(b"\n"));
         }
-        // Whoever watches a run sees where it is.
+        // Flush, so that a person tailing the file sees the run's progress.
         if let What::Fault { .. } = event.what {
             drop(inner.file.flush());
         }
@@ -87,10 +87,10 @@ impl Recorder {
     }
 }
 
-/// Reads a history back, for judging it again.
+/// Loads a recorded history, so that it can be checked again.
 ///
 /// # Errors
-/// When the file cannot be read or a line is no event.
+/// If the file cannot be read or a line is not a valid event.
 pub fn load(path: &Path) -> io::Result<Vec<Event>> {
     let lines = BufReader::new(File::open(path)?).lines();
     lines.map(|line| serde_json::from_str(&line?).map_err(io::Error::from)).collect()

@@ -1,20 +1,20 @@
-//! How long clients waited while something was wrong.
+//! Measures how long client IO stalled during a fault.
 
 use std::{collections::HashMap, time::Duration};
 
 use super::{Event, OperationId, What};
 
-/// What a part of a history was like for its clients.
+/// The worst latency and the errors that clients saw in part of a history.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Stall {
     /// The longest time that an operation took, or has taken so far.
     pub longest: Duration,
-    /// What clients were told instead of an answer.
+    /// The errors that clients got.
     pub errors: Vec<String>,
 }
 
-/// Looks at the operations that were under way at `from_us` or later; `now_us` is the end of the history.
-/// One that began earlier counts from `from_us` on.
+/// Summarises the operations in flight at or after `from_us`, up to `now_us`. The latency of an operation that began
+/// earlier is counted from `from_us`.
 pub fn stall(events: &[Event], from_us: u64, now_us: u64) -> Stall {
     let mut under_way: HashMap<OperationId, u64> = HashMap::new();
     let mut stall = Stall::default();

@@ -1,7 +1,7 @@
 //! A small synchronous NBD client: one connection, one request at a time. Fixed newstyle, `NBD_OPT_GO`, simple replies,
 //! READ, WRITE, FLUSH and TRIM (NBD protocol document, "Newstyle negotiation" and "Transmission phase").
 //!
-//! Whether a failed request was executed is for the caller to decide; [`NbdError`] says how far it got.
+//! The caller decides whether a failed request may have executed; [`NbdError`] says at which stage it failed.
 
 mod stream;
 
@@ -32,16 +32,16 @@ const COMMAND_WRITE: u16 = 1;
 const COMMAND_FLUSH: u16 = 3;
 const COMMAND_TRIM: u16 = 4;
 const FLAG_FUA: u16 = 1;
-/// For the handshake, where nothing waits for storage.
+/// Timeout for the handshake, which never waits for storage.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What can go wrong.
+/// Why an NBD connection or request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NbdError {
-    /// The connection: refused, closed, timed out.
+    /// The connection was refused, closed or timed out.
     #[error("connection: {0}")]
     Connection(#[from] io::Error),
-    /// The server does not open this export now.
+    /// The server refused to open the export.
     #[error("export {export} is refused with reply type {kind:#x}")]
     Refused {
         /// The export asked for.
@@ -49,10 +49,10 @@ pub enum NbdError {
         /// The type of the server's reply.
         kind: u32,
     },
-    /// The request ended with an error number.
+    /// The server replied with this error code.
     #[error("NBD error {0}")]
     Request(u32),
-    /// The server breaks the protocol.
+    /// The server violated the protocol.
     #[error("protocol: {0}")]
     Protocol(&'static str),
 }
@@ -66,10 +66,10 @@ pub struct NbdClient {
 }
 
 impl NbdClient {
-    /// Connects and opens `export`. `patience` bounds the wait for each answer afterwards.
+    /// Connects and opens `export`. `patience` is the timeout for each later reply.
     ///
     /// # Errors
-    /// Any; nothing was requested yet.
+    /// If connecting or the handshake fails; no request has been sent.
     pub fn open(address: impl Into<Address>, export: &str, patience: Duration) -> Result<Self, NbdError> {
         let mut stream = Stream::connect(&address.into())?;
         stream.set_patience(HANDSHAKE_TIMEOUT)?;
@@ -101,7 +101,7 @@ impl NbdClient {
         Ok(Self { stream, cookie: 0, size })
     }
 
-    /// Of the export, when it was opened.
+    /// Returns the size of the export when it was opened.
     pub const fn size(&self) -> u64 {
         self.size
     }
@@ -109,16 +109,16 @@ impl NbdClient {
     /// Fills `data` from `offset`.
     ///
     /// # Errors
-    /// Any.
+    /// If the connection or the request fails.
     pub fn read(&mut self, offset: u64, data: &mut [u8]) -> Result<(), NbdError> {
         self.ask(COMMAND_READ, 0, offset, data.len() as u32, &[])?;
         Ok(self.stream.read_exact(data)?)
     }
 
-    /// Writes `data` at `offset`; `fua` asks for it to be durable first.
+    /// Writes `data` at `offset`. With `fua`, the write is acknowledged only when durable.
     ///
     /// # Errors
-    /// Any; the write may have been executed all the same, or may be later.
+    /// If the connection or the request fails. The write may still have executed, or may execute later.
     pub fn write(&mut self, offset: u64, data: &[u8], fua: bool) -> Result<(), NbdError> {
         self.ask(COMMAND_WRITE, if fua { FLAG_FUA } else { 0 }, offset, data.len() as u32, data)
     }
@@ -126,20 +126,20 @@ impl NbdClient {
     /// Makes all acknowledged writes durable.
     ///
     /// # Errors
-    /// Any.
+    /// If the connection or the request fails.
     pub fn flush(&mut self) -> Result<(), NbdError> {
         self.ask(COMMAND_FLUSH, 0, 0, 0, &[])
     }
 
-    /// Says that this range is not needed any more.
+    /// Discards a range.
     ///
     /// # Errors
-    /// Any; as of [`write`](Self::write).
+    /// As for [`write`](Self::write).
     pub fn trim(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
         self.ask(COMMAND_TRIM, 0, offset, length, &[])
     }
 
-    /// Sends a request and takes the header of its reply.
+    /// Sends a request and reads the header of its reply.
     fn ask(&mut self, command: u16, flags: u16, offset: u64, length: u32, data: &[u8]) -> Result<(), NbdError> {
         self.cookie += 1;
         let mut request = Vec::with_capacity(28 + data.len());
@@ -171,7 +171,7 @@ fn take<const N: usize>(stream: &mut impl io::Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Takes one reply to an option and returns its type and data.
+/// Reads one option reply, and returns its type and data.
 fn take_option_reply(stream: &mut Stream) -> Result<(u32, Vec<u8>), NbdError> {
     let header: [u8; 20] = take(stream)?;
     let length = word(&header, 16);

@@ -1,5 +1,5 @@
-//! A connection by TCP or by a unix socket. The latter needs no network between the client and the server: so clients that are
-//! on no test host use servers that are on one.
+//! A connection over TCP or a unix socket. Unix sockets let clients outside the test network reach servers inside its
+//! namespaces.
 
 use std::{
     fmt,
@@ -13,7 +13,7 @@ use std::{
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where a server is.
+/// The address of an NBD server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Address {
     /// TCP.
@@ -55,7 +55,7 @@ impl Stream {
                 let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
                     return Err(io::ErrorKind::InvalidInput.into());
                 };
-                // A socket's address has room for 107 bytes; a directory of tests may lie deeper.
+                // A socket path is limited to 107 bytes, and a test directory's path may be longer.
                 let dir = File::open(dir)?;
                 let short = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
                 UnixStream::connect(short).map(Self::Unix)
@@ -63,7 +63,7 @@ impl Stream {
         }
     }
 
-    /// Bounds the wait for each part of an answer, and for room to send.
+    /// Sets the socket's read and write timeouts.
     pub(super) fn set_patience(&self, patience: Duration) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => {

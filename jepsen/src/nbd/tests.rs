@@ -1,4 +1,4 @@
-//! The client against a server in memory, spoken byte by byte from the protocol document.
+//! Tests the client against an in-memory server written directly from the NBD specification.
 
 use std::{
     net::{SocketAddr, TcpListener},

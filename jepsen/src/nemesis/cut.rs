@@ -1,4 +1,4 @@
-//! Which links a fault of the network breaks: pure, from who is hurt and who else there is.
+//! Computes which links a network fault breaks, from its victims and the list of all processes. Pure.
 
 use std::fmt;
 
@@ -7,30 +7,30 @@ use crate::{
     network::Fate,
 };
 
-/// The others, seen from a process that is hurt.
+/// The processes from which a victim is partitioned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peers {
-    /// Everybody.
+    /// All other processes.
     All,
-    /// All of this role.
+    /// All processes of this role.
     Every(Role),
-    /// This one.
+    /// Only this process.
     One(Process),
-    /// All of its role but this one.
+    /// All other processes with this process's role.
     AllBut(Process),
-    /// The MDM and the server with this number, as if they had one machine.
+    /// The MDM and the SDS with this index, as if they shared a machine.
     Machine(u32),
-    /// Those on the other side.
+    /// The processes on the other side of a two-way partition.
     Across(Side),
-    /// In a circle of all processes, everybody but the two that are so many places away: each hears two others, and no two
-    /// hear the same.
+    /// With all processes in a ring, all except the two that are `step` positions away. Each process then reaches two
+    /// others, and no two processes reach the same pair.
     NoNeighbour {
-        /// Places; 1 for those beside it.
+        /// The distance in the ring; 1 for direct neighbours.
         step: u8,
     },
 }
 
-/// One of two parts of a cluster: a bit for each process of a role.
+/// One side of a two-way partition, as a bitmask of process indices for each role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Side {
     /// Metadata managers.
@@ -52,25 +52,25 @@ impl Side {
     }
 }
 
-/// Which way packets go, seen from a process that is hurt.
+/// The direction of the affected packets, as seen from the victim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
-    /// Both.
+    /// Both directions.
     Both,
-    /// It is not heard.
+    /// Packets sent by the victim.
     Out,
-    /// It does not hear.
+    /// Packets sent to the victim.
     In,
 }
 
-/// A broken network, in words that need no cluster.
+/// A network fault, described independently of a particular cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cut {
-    /// Links to whom.
+    /// The peers whose links with the victim are affected.
     pub with: Peers,
-    /// In which direction.
+    /// The affected direction.
     pub way: Way,
-    /// Of which service; of all without one.
+    /// The affected service port; `None` affects all traffic.
     pub port: Option<u16>,
     /// What becomes of the packets.
     pub fate: Fate,
@@ -90,12 +90,12 @@ pub struct Link {
 }
 
 impl Cut {
-    /// Silence between each victim and these others.
+    /// Creates a fault that drops all packets between each victim and these peers.
     pub const fn from(with: Peers) -> Self {
         Self { with, way: Way::Both, port: None, fate: Fate::Dropped }
     }
 
-    /// The links that it breaks when these are hurt, each once.
+    /// Returns the links that this fault breaks for `victims`, without duplicates.
     pub fn links(&self, victims: &[Process], all: &[Process]) -> Vec<Link> {
         let link = |from, to| Link { from, to, port: self.port, fate: self.fate };
         let mut links = Vec::new();
@@ -135,7 +135,7 @@ impl Peers {
 }
 
 impl Cut {
-    /// In words, with the name of who is hurt.
+    /// Returns a human-readable description of this fault applied to `victim`.
     pub fn describe(&self, victim: &dyn fmt::Display) -> String {
         let fate = match self.fate {
             Fate::Dropped => "cut".to_owned(),

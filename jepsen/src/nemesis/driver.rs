@@ -1,4 +1,4 @@
-//! Carries a schedule out on a cluster. Runs on the thread that owns the cluster.
+//! Executes a fault schedule on a cluster. Runs on the thread that owns the cluster.
 
 use std::{
     thread,
@@ -14,37 +14,37 @@ use crate::{
     history::Recorder,
 };
 
-/// How long the cluster may take to become whole after a round. A slow machine and a long resync are no violation; a
-/// cluster that never heals is told apart from both by this.
+/// Timeout for the cluster to become healthy after a round. Generous, because a slow machine or a long resync is not a
+/// violation; only a cluster that never heals is.
 const HEALING: Duration = Duration::from_secs(240);
 const TICK: Duration = Duration::from_millis(50);
 
-/// The nemesis of one run.
+/// The fault injector of one run.
 pub struct Nemesis<'a> {
     cluster: &'a mut Cluster,
     recorder: &'a Recorder,
     stop: &'a dyn Fn() -> bool,
     rough: bool,
-    /// Failures of the product that are not in the answers to clients: processes that ended by themselves.
+    /// Product failures that the history does not show: processes that exited unexpectedly.
     trouble: Vec<String>,
 }
 
 impl<'a> Nemesis<'a> {
-    /// `stop` ends waits early; what was broken is mended all the same.
+    /// Creates a nemesis. `stop` cuts waits short, but injected faults are still healed.
     pub fn new(cluster: &'a mut Cluster, recorder: &'a Recorder, rough: bool, stop: &'a dyn Fn() -> bool) -> Self {
         Self { cluster, recorder, stop, rough, trouble: Vec::new() }
     }
 
-    /// One round, from the peace before it until the cluster is healthy again.
+    /// Runs one round: the quiet gap, the faults, and, unless `rough` is set, the wait until the cluster is healthy.
     ///
     /// # Errors
-    /// When the cluster cannot be mended.
+    /// If a fault cannot be injected or healed, or the cluster does not recover.
     pub fn round(&mut self, round: &Round) -> Result<(), ClusterError> {
         self.sleep_until(Instant::now() + Duration::from_millis(round.gap_ms));
         let started = Instant::now();
-        // Whom each fault hit: the leader at its end is another than at its beginning.
+        // Remember each fault's victim: the leader at the end of a fault differs from the one at its start.
         let mut victims: Vec<Option<Process>> = vec![None; round.hurts.len()];
-        // What is broken by each fault: those that overlap break more together than one of them.
+        // The links broken by each fault. Overlapping faults break the union of their links.
         let mut broken = vec![Vec::new(); round.hurts.len()];
         for (at_ms, edge) in round.timeline() {
             self.sleep_until(started + Duration::from_millis(at_ms));
@@ -67,7 +67,7 @@ impl<'a> Nemesis<'a> {
                 }
                 (Edge::End(_), Target::All) => self.mend()?,
                 (Edge::Begin(_), Target::Leader | Target::Sds(_) | Target::Sdc(_)) => {
-                    // Somebody else's fault may have taken it down already; then this one hits nobody.
+                    // Skip this fault if another fault of the round already has the same victim.
                     victims[index] = self.victim(hurt.target).filter(|victim| !victims.contains(&Some(*victim)));
                     if let Some(victim) = victims[index] {
                         self.begin(hurt.fault, victim)?;
@@ -121,7 +121,7 @@ impl<'a> Nemesis<'a> {
             Fault::Cut(_) => return Ok(()),
         };
         match done {
-            // It ended by itself before; the look for fallen ones says so.
+            // The process had already exited; `notice_fallen` reports that.
             Err(ClusterError::NotRunning(_)) => Ok(()),
             done => {
                 self.recorder.fault(format!("{victim} is {word}"));
@@ -147,10 +147,10 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Starts whatever does not run and waits until all is well.
+    /// Heals the network, starts all stopped processes and waits until the cluster is healthy.
     ///
     /// # Errors
-    /// When that does not come to be.
+    /// If the cluster does not recover.
     pub fn mend(&mut self) -> Result<(), ClusterError> {
         self.notice_fallen();
         self.cluster.heal()?;
@@ -159,9 +159,9 @@ impl<'a> Nemesis<'a> {
         self.wait_until_healthy()
     }
 
-    /// Waits until all is well, starting again what ends by itself meanwhile.
+    /// Waits until the cluster is healthy, restarting processes that exit meanwhile.
     pub(crate) fn wait_until_healthy(&mut self) -> Result<(), ClusterError> {
-        // A process that falls while it is waited for would never be waited to an end.
+        // Wait in short steps: if a process exits during the wait, the cluster never heals without a restart.
         let started = Instant::now();
         loop {
             match self.cluster.wait_until_healthy(TICK * 20, self.stop) {
@@ -179,7 +179,7 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Notes processes that ended though nobody killed them; returns whether there are any.
+    /// Records the processes that exited unexpectedly, and returns whether there were any.
     fn notice_fallen(&mut self) -> bool {
         let fallen = self.cluster.take_fallen();
         for (process, words) in &fallen {
@@ -193,7 +193,7 @@ impl<'a> Nemesis<'a> {
         self.cluster
     }
 
-    /// What the product did wrong besides wrong answers.
+    /// Returns the product failures that the history does not show.
     pub fn into_trouble(self) -> Vec<String> {
         self.trouble
     }

@@ -1,10 +1,10 @@
-//! The nemesis: hurts the cluster on a schedule that comes from a seed, and mends it again.
+//! The nemesis: injects faults on a schedule derived from a seed, and heals them.
 //!
-//! [`schedule`] decides without a clock or a cluster: rounds of faults, each with a beginning and an end. [`driver`] carries
-//! them out; [`cut`] says which links a broken network lacks. Between rounds the cluster becomes healthy again, so that no
-//! round asks for more than the product promises: one SDS and one MDM at a time, everything at once with all disks kept, or
-//! a broken network of living processes. A rough schedule does not wait, and overlaps storage faults: then IO may stall for
-//! as long as it likes, but still nothing may be lost or stale.
+//! [`schedule`] generates rounds of timed faults, without a clock or a cluster. [`driver`] executes them, and [`cut`]
+//! computes the links that a network fault breaks. The cluster becomes healthy between rounds, so no round exceeds what
+//! the product promises to tolerate: one SDS and one MDM at a time, a crash of all processes with all disks kept, or a
+//! network fault between live processes. A *rough* schedule does not wait, and overlaps faults of storage servers: IO
+//! may then stall indefinitely, but no write may be lost and no read may be stale.
 
 mod cut;
 mod driver;

@@ -1,4 +1,4 @@
-//! What is done when: pure, from a seed.
+//! Generates the fault schedule from a seed. Pure.
 
 use std::fmt;
 
@@ -11,53 +11,53 @@ use crate::{
     network::Fate,
 };
 
-/// Who is hurt.
+/// The process or processes that a fault hits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
-    /// The MDM that leads when the fault begins.
+    /// The MDM that is the leader when the fault begins.
     Leader,
     /// A storage server, counted from 0; its name counts from 1.
     Sds(u32),
-    /// A client with an NBD server, in the same way.
+    /// An SDC, counted from 0; its name counts from 1.
     Sdc(u32),
-    /// Everybody.
+    /// All processes.
     All,
 }
 
-/// How.
+/// The kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// SIGKILL, and a restart at the end.
     Kill,
     /// SIGSTOP, and SIGCONT at the end.
     Pause,
-    /// Links of theirs break, and heal at the end. Only where each process has a host of its own.
+    /// A network fault, healed at the end. Requires a separate host for each process.
     Cut(Cut),
 }
 
-/// One fault, with times from the beginning of its round.
+/// One scheduled fault, with times relative to the start of its round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hurt {
-    /// How.
+    /// The kind of fault.
     pub fault: Fault,
-    /// Who.
+    /// The process or processes that the fault hits.
     pub target: Target,
-    /// When it begins.
+    /// When the fault is injected.
     pub from_ms: u64,
-    /// When it ends.
+    /// When the fault is healed.
     pub until_ms: u64,
 }
 
-/// Faults that may overlap.
+/// A set of faults that may overlap in time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Round {
-    /// Peace before it.
+    /// The fault-free time before the round.
     pub gap_ms: u64,
-    /// What is done.
+    /// The faults of the round.
     pub hurts: Vec<Hurt>,
 }
 
-/// One thing to do. Of two at the same moment the beginning is first, for it may be that of a fault without duration.
+/// The start or end of the fault with this index. `Begin` sorts first, so a zero-length fault starts before it ends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Edge {
     Begin(usize),
@@ -70,7 +70,7 @@ impl Round {
         Self { gap_ms, hurts: vec![Hurt { fault, target, from_ms: 0, until_ms: duration_ms }] }
     }
 
-    /// What is to be done, by time.
+    /// Returns the starts and ends of all faults, sorted by time.
     pub(super) fn timeline(&self) -> Vec<(u64, Edge)> {
         let edges =
             |(index, hurt): (usize, &Hurt)| [(hurt.from_ms, Edge::Begin(index)), (hurt.until_ms, Edge::End(index))];
@@ -101,7 +101,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// Rounds without end, from a seed.
+/// An endless iterator of random rounds, determined by a seed.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     random: ChaCha8Rng,
@@ -112,20 +112,20 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// For a cluster of `sds` storage servers and `sdcs` clients.
+    /// Creates a schedule for a cluster of `sds` storage servers and `sdcs` clients.
     pub fn new(seed: u64, sds: u32, sdcs: u32, rough: bool) -> Self {
         Self { random: ChaCha8Rng::seed_from_u64(seed), sds, sdcs, rough, hosts: false }
     }
 
-    /// Each process has a host of its own, so that two of three rounds break the network. Everything is never killed at once
-    /// then: that is for clusters that `pflex up` starts again.
+    /// Adapts the schedule to separate hosts: two of three rounds are network faults. It never kills all processes at
+    /// once, which is only for clusters that `pflex up` restarts.
     pub fn on_hosts(self) -> Self {
         Self { hosts: true, ..self }
     }
 
     fn hurt(&mut self, fault: Fault, target: Target) -> Hurt {
         let from_ms = self.random.random_range(0..2_000);
-        // Shorter and longer than the 3 s after which a silent server is held for lost.
+        // Durations lie on both sides of the 3 s heartbeat timeout after which a server is declared down.
         let lasts_ms = match (fault, target) {
             (Fault::Pause, _) => self.random.random_range(2_000..6_000),
             (Fault::Kill, Target::All) => self.random.random_range(0..1_000),
@@ -177,7 +177,8 @@ impl Schedule {
                 return self.hurt(Fault::Cut(cut), target);
             }
         };
-        // What resets connections cannot be told from a dead process, and is no fault that the product promises to see.
+        // No `Fate::Reset`: TCP resets are indistinguishable from a dead process, and the product makes no promise
+        // there.
         let fate = if self.random.random_bool(0.25) { Fate::Refused } else { Fate::Dropped };
         self.hurt(Fault::Cut(Cut { with, way, port, fate }), target)
     }
@@ -201,7 +202,7 @@ impl Iterator for Schedule {
         };
         let is_storage = matches!(hurts[0].target, Target::Sds(_));
         if self.rough && is_storage && self.sds > 1 && self.random.random_bool(0.6) {
-            // A second server while the first is away or not yet in sync again.
+            // Hit a second server while the first is down or still resyncing.
             let other = (sds + self.random.random_range(1..self.sds)) % self.sds;
             let mut second = self.storage(other);
             let later = self.random.random_range(0..5_000);

@@ -1,6 +1,6 @@
-//! Removes namespaces, whatever happened to the run that made them: a process of its own waits until the run lets go of a
-//! pipe, which the kernel does for it when it is killed. So there is one way in which every run ends. Should the guard be
-//! killed too, the next run finds what is left by its name.
+//! Removes a run's network namespaces however the run ends. A guard process waits for EOF on a pipe from the run, which
+//! the kernel closes even if the run is killed, so all exits share one cleanup path. If the guard is killed too, the
+//! next run finds the leftover namespaces by name.
 
 use std::{
     fs, io,
@@ -11,26 +11,26 @@ use std::{
 
 use super::{NAMESPACES, NetworkError, tool};
 
-/// Nobody else's namespaces begin so.
+/// The name prefix that identifies this harness's namespaces.
 const PREFIX: &str = "pflex-jepsen";
-/// Waits for the end of its input; then ends whatever still runs in the namespaces that are named to it, and removes them.
+/// The guard's script: waits for EOF on stdin, kills all processes in the given namespaces, and deletes the namespaces.
 const REMOVE: &str = r#"trap '' HUP INT TERM
 read -r _
 for name; do ip netns pids "$name" | xargs -r kill -KILL; done
 for name; do ip netns delete "$name"; done"#;
 
-/// Who made a namespace; its name says so.
+/// Identifies the run that created a namespace; encoded in the namespace's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Run {
     pid: u32,
-    /// When the process began, in the kernel's ticks: a number is given again, a number with this is not.
+    /// The process's start time in kernel ticks. A pid can be reused, but not together with this.
     since: u64,
-    /// A process may have several networks.
+    /// Distinguishes several networks of one process.
     count: u32,
 }
 
 impl Run {
-    /// One that nobody had before.
+    /// Returns a new, unique run id.
     pub(super) fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let pid = std::process::id();
@@ -41,7 +41,7 @@ impl Run {
         format!("{PREFIX}-{}-{}-{}-{host}", self.pid, self.since, self.count)
     }
 
-    /// Whose namespace this is; nobody's here if it has another name.
+    /// Parses the run from a namespace's name. Returns `None` if the namespace is not from this harness.
     fn of(namespace: &str) -> Option<Self> {
         let mut parts = namespace.strip_prefix(PREFIX)?.strip_prefix('-')?.splitn(4, '-');
         let (pid, since, count) = (parts.next()?, parts.next()?, parts.next()?);
@@ -53,20 +53,21 @@ impl Run {
         began(self.pid) == Some(self.since)
     }
 
-    /// An earlier process that had this one's number.
+    /// Returns the id of a run by an earlier process with the same pid.
     #[cfg(test)]
     pub(super) const fn of_a_dead_process(self) -> Self {
         Self { since: self.since - 1, ..self }
     }
 }
 
-/// When a process began (`proc(5)`, field 22 of `stat`); the second field is a name that may hold anything but its own end.
+/// Returns a process's start time (`proc(5)`, field 22 of `stat`). Field 2 may contain anything, so skip to the last
+/// `)`.
 fn began(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
-/// The process that waits. Dropping this is letting go.
+/// The guard process. Dropping this closes its pipe and waits for the cleanup.
 #[derive(Debug)]
 pub(super) struct Guard(Child);
 
@@ -83,7 +84,7 @@ impl Drop for Guard {
     }
 }
 
-/// Removes what runs left that are dead, and whose guard is, too.
+/// Removes the namespaces of dead runs whose guard did not clean up.
 pub(super) fn remove_leftovers() -> Result<(), NetworkError> {
     let names = match fs::read_dir(NAMESPACES) {
         Ok(entries) => entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()),
@@ -99,7 +100,7 @@ pub(super) fn remove_leftovers() -> Result<(), NetworkError> {
 
 fn remover(namespaces: impl Iterator<Item = String>) -> Command {
     let mut command = tool("sh");
-    // A group of its own: what ends the run's group, Ctrl-C above all, is what it has to outlive.
+    // Use a separate process group, so that the guard survives signals to the run's group, such as Ctrl-C.
     command.args(["-c", REMOVE, "guard"]).args(namespaces).process_group(0);
     command.stdout(Stdio::null()).stderr(Stdio::null());
     command

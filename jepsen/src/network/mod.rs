@@ -1,10 +1,11 @@
-//! Test hosts: each is a network namespace with an address of its own, and a router in a further one joins them. The
-//! router's rules decide which packets arrive, so one change breaks or heals any number of links at the same moment.
+//! The test network: each host is a network namespace with its own address, connected through a router in another
+//! namespace. The router's firewall rules decide which packets arrive, so one change breaks or heals any number of
+//! links atomically.
 //!
-//! Nothing of the machine's own network is touched: no interface, route or rule of it leads here or comes from here, and the
-//! addresses mean something in these namespaces only. It takes root, and Debian's `iproute2` and `nftables`.
+//! The machine's own network is not touched: no interface, route or rule connects it to these namespaces, and the
+//! addresses are valid only inside them. Requires root, and Debian's `iproute2` and `nftables`.
 //!
-//! However the process ends that made a [`Network`], its [`guard`] removes it.
+//! A [`guard`] process removes a [`Network`] however its creator exits.
 
 mod guard;
 mod rules;
@@ -19,12 +20,12 @@ use std::{
 use guard::{Guard, Run};
 pub use rules::{Fate, Host, Rule};
 
-/// The router's place among the hosts of a run.
+/// The host name of the router's namespace.
 const ROUTER: &str = "router";
 /// Where `ip` keeps the names of namespaces.
 const NAMESPACES: &str = "/run/netns";
 
-/// Why there is no network, or why it does not obey.
+/// Why the test network cannot be created or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     /// A program that is not installed, or cannot be run.
@@ -32,17 +33,17 @@ pub enum NetworkError {
         "{program} cannot be run ({source}); Debian's packages iproute2, nftables and util-linux have what is needed"
     )]
     Program {
-        /// Which.
+        /// The program's name.
         program: String,
-        /// Why.
+        /// The error from running the program.
         source: io::Error,
     },
-    /// A program that says no; without root, or in a container that may not, it is the first one.
+    /// A program exited with an error. Without root, or in an unprivileged container, the very first command fails.
     #[error("`{command}` failed: {said}")]
     Refused {
-        /// With its arguments.
+        /// The command line.
         command: String,
-        /// What it said.
+        /// The program's stderr.
         said: String,
     },
     /// More hosts than addresses.
@@ -52,20 +53,20 @@ pub enum NetworkError {
 
 const MOST_HOSTS: usize = 200;
 
-/// Hosts that can reach one another, until rules say otherwise.
+/// A set of hosts that can all reach one another until rules break links.
 #[derive(Debug)]
 pub struct Network {
     run: Run,
     names: Vec<String>,
-    /// Removes everything when it is dropped, or when this process is gone.
+    /// Removes the namespaces when dropped, or when this process dies.
     _guard: Guard,
 }
 
 impl Network {
-    /// Makes one host for each name; [`Host`] counts them in this order. First it removes what killed runs left.
+    /// Creates one host per name, numbered by [`Host`] in this order. First removes the leftovers of killed runs.
     ///
     /// # Errors
-    /// When namespaces are not allowed here; nothing is left then.
+    /// If namespaces cannot be created here; nothing is left behind.
     pub fn create(names: Vec<String>) -> Result<Self, NetworkError> {
         if names.len() > MOST_HOSTS {
             return Err(NetworkError::TooMany(names.len()));
@@ -73,7 +74,7 @@ impl Network {
         guard::remove_leftovers()?;
         let run = Run::new();
         let all = || names.iter().map(String::as_str).chain([ROUTER]).map(|name| run.namespace(name));
-        // Before the first namespace: there is no moment in which a signal would leave one.
+        // Start the guard before creating any namespace, so that no signal can leak one.
         let guard = Guard::start(all())?;
         let added: String = all().map(|namespace| format!("netns add {namespace}\n")).collect();
         feed(tool("ip").args(["-batch", "-"]), &added)?;
@@ -82,10 +83,10 @@ impl Network {
         Ok(network)
     }
 
-    /// Whether hosts can be made here and their links be broken in every way; if not, why.
+    /// Checks that this machine allows creating hosts and injecting every kind of network fault.
     ///
     /// # Errors
-    /// With the reason, for people.
+    /// The reason why it does not.
     pub fn is_allowed() -> Result<(), NetworkError> {
         let network = Self::create(vec!["a".to_owned(), "b".to_owned()])?;
         let fates = [Fate::Dropped, Fate::Refused, Fate::Reset, Fate::Lost { percent: 50 }];
@@ -93,14 +94,14 @@ impl Network {
         network.set_rules(&fates.map(rule))
     }
 
-    /// Addresses and routes. Each host has one link, to the router, which has one address for all of them.
+    /// Sets up addresses and routes. Each host has one veth link to the router, which uses one address for all of them.
     fn join_hosts(&self) -> Result<(), NetworkError> {
         let router = self.run.namespace(ROUTER);
         let gateway = rules::GATEWAY;
         let mut links = format!("link set lo up\naddr add {gateway}/32 dev lo\n");
         for (host, name) in self.hosts() {
             let (address, namespace) = (host.address(), self.run.namespace(name));
-            // Names of interfaces are short, those of hosts need not be.
+            // Use the index, because interface names have a short length limit and host names do not.
             let port = format!("host{}", host.0);
             links += &format!("link add name {port} type veth peer name eth0 netns {namespace}\n");
             links += &format!("link set {port} up\nroute add {address}/32 dev {port}\n");
@@ -122,15 +123,16 @@ impl Network {
         (0..).map(Host).zip(self.names.iter().map(String::as_str))
     }
 
-    /// Breaks these links and heals all others, at one moment.
+    /// Atomically breaks these links and heals all others.
     ///
     /// # Errors
-    /// When the kernel does not take the rules; then the earlier ones stay.
+    /// If the kernel rejects the rules; the previous rules then stay in effect.
     pub fn set_rules(&self, rules: &[Rule]) -> Result<(), NetworkError> {
         feed(self.inside(ROUTER, "nft").args(["-f", "-"]), &rules::table(rules))
     }
 
-    /// A command that will run on a host. It becomes the program, so its process id is the program's.
+    /// Returns a command that runs `program` on `host`. `nsenter` execs the program, so the child's pid is the
+    /// program's.
     pub fn command(&self, host: Host, program: impl AsRef<OsStr>) -> Command {
         self.inside(&self.names[usize::from(host.0)], program)
     }
@@ -143,7 +145,7 @@ impl Network {
     }
 }
 
-/// A program of the system's administration: root's own path may lack its directory.
+/// Returns a command for a system administration tool, adding the `sbin` directories that `PATH` may lack.
 fn tool(program: &str) -> Command {
     let mut command = Command::new(program);
     let path = std::env::var("PATH").unwrap_or_default();
@@ -151,14 +153,14 @@ fn tool(program: &str) -> Command {
     command
 }
 
-/// Runs a command to its end with `input`; it must succeed.
+/// Runs a command to completion with `input` on its stdin. Fails unless the command succeeds.
 fn feed(command: &mut Command, input: &str) -> Result<(), NetworkError> {
     let text = words(command).join(" ");
     let program = words(command).remove(0);
     let failed = |source| NetworkError::Program { program: program.clone(), source };
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(failed)?;
-    // One that ends early says why itself.
+    // Ignore write errors: a command that exits early reports the cause on its stderr.
     drop(child.stdin.take().expect("it was asked for").write_all(input.as_bytes()));
     let output = child.wait_with_output().map_err(failed)?;
     if output.status.success() {

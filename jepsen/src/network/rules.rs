@@ -1,10 +1,10 @@
-//! Which packets the router lets through, as a table of nftables. Pure.
+//! Generates the router's nftables rules. Pure.
 
 use std::{fmt::Write as _, net::Ipv4Addr};
 
-/// All hosts of a run. Other runs have the same: they never meet.
+/// The subnet of all hosts. Every run uses the same one, because their namespaces are isolated.
 pub(super) const NETWORK: &str = "10.77.0.0/24";
-/// The router, seen from each host.
+/// The router's address, as seen from every host.
 pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 1, 1);
 const TABLE: &str = "inet jepsen";
 
@@ -13,46 +13,45 @@ const TABLE: &str = "inet jepsen";
 pub struct Host(pub u8);
 
 impl Host {
-    /// Its address, the same in every run.
+    /// Returns the host's address, which is the same in every run.
     pub const fn address(self) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, 0, self.0 + 1)
     }
 }
 
-/// What becomes of a packet.
+/// What the router does with a matching packet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Fate {
-    /// It is gone, and nobody says so: a broken cable, or a firewall that drops.
+    /// Drop the packet silently, like a broken cable or a dropping firewall.
     Dropped,
-    /// It is gone, and its sender hears "port unreachable": a firewall that rejects. New connections are refused at once,
-    /// as by a dead process (S8); established ones only fall silent.
+    /// Reject the packet with ICMP "port unreachable". New connections are refused immediately, as by a dead process
+    /// (S8); established ones just go silent.
     Refused,
-    /// It is gone, and its sender's connection is reset: a firewall that rejects with TCP resets. Nothing tells this from a
-    /// process that has ended.
+    /// Reject the packet with a TCP reset. This is indistinguishable from a process that has exited.
     Reset,
-    /// It is gone with this probability.
+    /// Drop the packet at random.
     Lost {
-        /// Of 100.
+        /// The probability of a drop, in percent.
         percent: u8,
     },
 }
 
-/// Packets of one direction of a link, or those of them that belong to one service.
+/// A firewall rule for one direction of a link, optionally limited to one service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Rule {
-    /// Who sends them.
+    /// The sending host.
     pub from: Host,
-    /// Who does not get them.
+    /// The receiving host.
     pub to: Host,
-    /// Only connections to this port of either of the two.
+    /// If set, matches only TCP packets with this source or destination port.
     pub port: Option<u16>,
-    /// What becomes of them.
+    /// What happens to matching packets.
     pub fate: Fate,
 }
 
-/// The input of `nft` that replaces all rules by these. Of several for a packet the first decides.
+/// Returns the `nft` script that replaces all rules with these. The first matching rule decides.
 pub(super) fn table(rules: &[Rule]) -> String {
-    // Deleting takes a table that exists, so it is declared first.
+    // Declare the table first, because deleting a missing table fails.
     let mut text = format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n  chain links {{\n");
     text += "    type filter hook forward priority 0; policy accept;\n";
     for rule in rules {
@@ -79,7 +78,7 @@ pub(super) fn table(rules: &[Rule]) -> String {
 mod tests {
     use super::*;
 
-    /// The rules without what is around them in each table.
+    /// Returns only the rule lines of the generated table.
     fn lines(rules: &[Rule]) -> Vec<String> {
         let text = table(rules);
         text.lines().map(str::trim).filter(|line| line.starts_with("ip saddr")).map(str::to_owned).collect()

@@ -1,5 +1,5 @@
-//! Real hosts: what a rule names does not arrive, everything else does, and without the rule it does again. Where namespaces
-//! are not allowed the tests say so.
+//! Tests with real namespaces: a rule blocks exactly the traffic that it names, until it is removed. Where namespaces
+//! are not allowed, the tests print a note and pass.
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -8,7 +8,7 @@ use std::{
 
 use super::*;
 
-/// Prints what it hears, and sends or connects as its input says.
+/// A Python peer that prints the UDP datagrams it receives, and sends or connects as its stdin commands.
 const PEER: &str = r#"
 import socket, sys, threading
 def say(*words): print(*words, flush=True)
@@ -47,7 +47,7 @@ impl Peer {
         writeln!(input, "{what} {} {word}", to.address()).expect("it listens");
     }
 
-    /// Waits for the next thing.
+    /// Waits for the peer's next line of output.
     fn hears(&mut self) -> String {
         let mut line = String::new();
         self.said.read_line(&mut line).expect("text");
@@ -62,7 +62,7 @@ impl Drop for Peer {
     }
 }
 
-/// Hosts a and b with somebody on each; none where that is not allowed.
+/// Creates hosts a and b with a peer on each. Returns `None` where namespaces are not allowed.
 fn two_hosts() -> Option<(Network, Peer, Peer)> {
     if let Err(why) = Network::is_allowed() {
         println!("not tried: {why}");
@@ -85,7 +85,7 @@ fn a_cut_direction_lets_nothing_through_until_it_is_healed() {
     a.tell("send", B, "cut");
     b.tell("send", A, "other-direction");
     assert_eq!(a.hears(), "other-direction");
-    // It was sent by now: it answers its input in order.
+    // The peer handles commands in order, so this reply proves that the datagram was sent.
     a.tell("connect", A, "8001");
     assert_eq!(a.hears(), "connected");
     network.set_rules(&[]).unwrap();
@@ -135,7 +135,7 @@ fn nothing_stays_of_a_run_that_ended_or_was_killed() {
     drop(network);
     assert!(!exists(&namespace));
     a.child.wait().expect("what ran there was ended");
-    // Of a process that is gone, with its guard.
+    // A namespace left by a run that died together with its guard.
     let killed = network_of_a_dead_run();
     assert!(exists(&killed));
     guard::remove_leftovers().unwrap();

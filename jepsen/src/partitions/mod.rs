@@ -1,8 +1,8 @@
-//! What should be true of the product while its network is broken in one certain way: named checks, each with real clients
-//! that read and write meanwhile. [`scene`] has the words in which they are told.
+//! Named network partition scenarios, each with the behaviour that the product must show while real clients read and
+//! write. [`scene`] provides the steps and assertions that they are written in.
 //!
-//! A check breaks links, waits for what should come to be, heals, and waits until all is healthy. What clients saw is judged
-//! with the whole run.
+//! A scenario breaks links, waits for the expected state, heals the network, and waits until the cluster is healthy.
+//! The clients' history is checked with the rest of the run.
 
 mod scene;
 
@@ -15,22 +15,22 @@ use crate::{
 };
 pub use scene::{Outcome, Scene};
 
-/// One of them.
+/// One network partition scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Check {
-    /// For the command line.
+    /// The name on the command line.
     pub name: &'static str,
-    /// What it says of the product.
+    /// A description of the fault and the expected behaviour.
     pub promise: &'static str,
     run: fn(&mut Scene<'_, '_>) -> Result<(), ClusterError>,
 }
 
-/// Longer than a silent server is waited for (3 s), and than the grace of a new leader and that time together: by then
-/// whatever a broken link leads to has begun.
+/// Longer than the heartbeat timeout (3 s) plus a new leader's grace period, so that every consequence of a broken link
+/// has begun by then.
 const LONG: Duration = Duration::from_secs(12);
 const SHORT: Duration = Duration::from_secs(6);
 
-/// All, in the order in which they run.
+/// All scenarios, in the order in which they run.
 pub const CHECKS: [Check; 9] = [
     Check {
         name: "raft-links",
@@ -76,7 +76,7 @@ pub const CHECKS: [Check; 9] = [
 ];
 
 impl Check {
-    /// The one of this name.
+    /// Returns the scenario with this name.
     pub fn named(name: &str) -> Option<Self> {
         CHECKS.into_iter().find(|check| check.name == name)
     }
@@ -124,7 +124,7 @@ fn client_reaches_one(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
     scene.comes("status names the client", |cluster| {
         cluster.health().is_err_and(|complaint| complaint.to_string().contains(&client.to_string()))
     });
-    // By now all clients may wait for blocks that nobody can give them.
+    // Use a separate reader: all clients may by now be stuck on blocks that are unreachable.
     scene.reads(&held);
     Ok(())
 }
@@ -145,7 +145,7 @@ fn minority(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
     scene.comes("another MDM leads", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
     scene.comes("the server is lost", |cluster| cluster.lost_servers().is_ok_and(|lost| lost == ["sds2"]));
     scene.lasts(SHORT);
-    // A new leader comes first, and gives all servers time to reach it before it holds one for lost.
+    // Two stalls: the leader election, then the new leader's grace period before it declares the server down.
     scene.io_goes_on_after(2);
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The words of a check: who is there, what breaks, what has to come to be and to stay so.
+//! The building blocks of a partition scenario: selecting processes, breaking links, and asserting on the cluster and
+//! its IO.
 
 use std::{
     collections::BTreeSet,
@@ -14,20 +15,20 @@ use crate::{
     workload::{Load, read},
 };
 
-/// For what should come to be. Slow machines take longer than the product; one that never gets there is told apart by this.
+/// Timeout for an expected state to be reached. Generous, so that a slow machine does not fail a scenario.
 const COMING: Duration = Duration::from_secs(60);
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
-/// No client has this number.
+/// The process id for a scenario's own reads; no workload client uses it.
 const ONLOOKER: ProcessId = ProcessId(u32::MAX - 1);
 
-/// How a check went.
+/// The result of one scenario.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Which.
+    /// The scenario that ran.
     pub check: Check,
-    /// What was not as it should be.
+    /// The failed assertions; empty if the scenario passed.
     pub trouble: Vec<String>,
-    /// The longest that a client waited while links were broken, where that was looked at.
+    /// The highest IO latency while links were broken, if the scenario measured it.
     pub stall: Option<Duration>,
 }
 
@@ -42,7 +43,7 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// A cluster with clients, for one check.
+/// The context in which one scenario runs: the cluster, the workload and the results so far.
 pub struct Scene<'a, 'b> {
     nemesis: &'a mut Nemesis<'b>,
     recorder: &'a Recorder,
@@ -54,10 +55,10 @@ pub struct Scene<'a, 'b> {
 }
 
 impl<'a, 'b> Scene<'a, 'b> {
-    /// Runs a check, and heals whatever it broke.
+    /// Runs a scenario, then heals the network and waits until the cluster is healthy.
     ///
     /// # Errors
-    /// When the cluster does not obey, or does not heal.
+    /// If a cluster operation fails, or the cluster does not recover.
     pub fn play(
         check: Check,
         nemesis: &'a mut Nemesis<'b>,
@@ -83,7 +84,7 @@ impl<'a, 'b> Scene<'a, 'b> {
         self.nemesis.cluster()
     }
 
-    /// The MDM that leads now.
+    /// Returns the current MDM leader.
     pub(super) fn leader(&self) -> Result<Process, ClusterError> {
         self.cluster().leader()
     }
@@ -96,15 +97,15 @@ impl<'a, 'b> Scene<'a, 'b> {
         Process { role: Role::Sdc, index: 0 }
     }
 
-    /// The blocks of the workload that a server has copies of.
+    /// Returns the workload blocks of which `server` has an in-sync replica.
     pub(super) fn blocks_of(&self, server: Process) -> Result<BTreeSet<Block>, ClusterError> {
         let chunks = self.cluster().chunks_of(crate::run::VOLUME, server)?;
-        // More than there are do no harm: nobody asks for them.
+        // Covers the maximum block count; `reads` skips the blocks that this workload does not have.
         let blocks = (0..1 << 12).map(Block);
         Ok(blocks.filter(|block| chunks.contains(&Load::chunk(*block))).collect())
     }
 
-    /// Breaks links; everything before is healed.
+    /// Breaks the links of `cut` for `victims`, and heals all others.
     pub(super) fn cut(&mut self, victims: &[Process], cut: &Cut) -> Result<(), ClusterError> {
         let names: Vec<_> = victims.iter().map(ToString::to_string).collect();
         self.recorder.fault(cut.describe(&names.join("+")));
@@ -116,7 +117,7 @@ impl<'a, 'b> Scene<'a, 'b> {
         self.cut(&self.cluster().processes(), &Cut::from(Peers::Across(side)))
     }
 
-    /// Waits for something that has to come to be while links are broken.
+    /// Asserts that `is_so` becomes true within the timeout.
     pub(super) fn comes(&mut self, what: &str, is_so: impl Fn(&Cluster) -> bool) {
         let started = Instant::now();
         while !is_so(self.cluster()) {
@@ -128,12 +129,13 @@ impl<'a, 'b> Scene<'a, 'b> {
         self.recorder.fault(format!("{what} after {} ms", started.elapsed().as_millis()));
     }
 
-    /// Something has to be so for this long. Links stay broken if it is not: what follows from that is worth seeing.
+    /// Asserts that `is_so` stays true for `time`. Keeps waiting after a failure, because the consequences are
+    /// informative.
     pub(super) fn stays(&mut self, time: Duration, what: &str, is_so: impl Fn(&Cluster) -> bool) {
         let started = Instant::now();
         let mut was_so = true;
         while started.elapsed() < time && !(self.stop)() {
-            // An election may go on while it is asked: once is not yet no.
+            // Check twice, because a single query can fail during an election.
             if was_so && !is_so(self.cluster()) && !is_so(self.cluster()) {
                 was_so = false;
                 let after = started.elapsed().as_millis();
@@ -144,7 +146,7 @@ impl<'a, 'b> Scene<'a, 'b> {
         }
     }
 
-    /// Leaves everything broken for so long.
+    /// Waits for `time` with the links still broken.
     pub(super) fn lasts(&self, time: Duration) {
         let started = Instant::now();
         while started.elapsed() < time && !(self.stop)() {
@@ -152,12 +154,12 @@ impl<'a, 'b> Scene<'a, 'b> {
         }
     }
 
-    /// No IO since the links broke took longer than it may, and none failed.
+    /// Asserts that no IO has failed or exceeded the stall limit since the links broke.
     pub(super) fn io_goes_on(&mut self) {
         self.io_goes_on_after(1);
     }
 
-    /// As [`Self::io_goes_on`], where the product has to wait so many times, once for each thing that is lost.
+    /// Like [`Self::io_goes_on`], but allows `pauses` times the stall limit: one for each consecutive failover.
     pub(super) fn io_goes_on_after(&mut self, pauses: u32) {
         let longest = self.look_at_io();
         let limit = self.stall_limit * pauses;
@@ -167,7 +169,7 @@ impl<'a, 'b> Scene<'a, 'b> {
         }
     }
 
-    /// These blocks can be read now, each in the time that an IO may take.
+    /// Asserts that each of these blocks can be read within the stall limit.
     pub(super) fn reads(&mut self, blocks: &BTreeSet<Block>) {
         let load = Load { patience: self.stall_limit, ..self.load.clone() };
         let blocks: Vec<_> = blocks.iter().copied().filter(|block| block.0 < load.blocks).collect();
@@ -181,7 +183,7 @@ impl<'a, 'b> Scene<'a, 'b> {
         }
     }
 
-    /// IO may wait for as long as links are broken.
+    /// Asserts that no IO has failed. IO may stall for as long as the links are broken.
     pub(super) fn no_io_fails(&mut self) {
         self.look_at_io();
     }

@@ -13,11 +13,12 @@ use crate::{
     workload::{BLOCK_BYTES, stamp},
 };
 
-/// Of one chain. Each is in a chunk of its own, so most neighbours have different primaries.
+/// The number of blocks (cells) that a chain writes in rotation. Each is in its own chunk, so consecutive writes
+/// usually go to different primaries.
 pub(super) const CELLS: u64 = 16;
 pub(super) const VOLUME_BYTES: u64 = CELLS << 20;
 
-/// Where a write goes.
+/// The block that one write of a chain goes to.
 pub(super) struct Cell {
     pub(super) volume: usize,
     pub(super) offset: u64,
@@ -38,19 +39,20 @@ impl Chain {
         self.acknowledged.load(SeqCst)
     }
 
-    /// No later write has been sent.
+    /// Returns the number of the last write that may have been sent.
     pub(super) fn issued(&self) -> u64 {
         self.acknowledged() + 1
     }
 
-    /// The chains share their chunks.
+    /// Returns the cell of a write. All chains use the same chunks, at different offsets.
     pub(super) const fn cell(&self, write: u64) -> Cell {
         let cell = write % CELLS;
         let offset = (cell << 20) + self.number * BLOCK_BYTES as u64;
         Cell { volume: cell as usize % VOLUMES.len(), offset, block: Block(self.number * CELLS + cell) }
     }
 
-    /// A write that fails is sent again. A cell is always written through the same SDC, which orders the two.
+    /// Writes until `done`, retrying failed writes. A cell always goes through the same SDC, which orders a retry after
+    /// the failed attempt.
     pub(super) fn write_until(&self, done: &AtomicBool, servers: &[Address], seed: u64) {
         let mut disks = HashMap::new();
         while !done.load(SeqCst) {

@@ -1,8 +1,9 @@
-//! The snapshot workload: chains of dependent writes run across two volumes and all SDCs, while group snapshots are taken, read and
-//! deleted again.
+//! The snapshot workload: chains of dependent writes run across two volumes and all SDCs, while group snapshots are
+//! taken, read and deleted.
 //!
-//! Each snapshot is judged by `promise` when it is new, and must read the same before it is deleted, after others around it were
-//! merged away. A command that fails must leave the whole group or nothing.
+//! Each new snapshot is checked for crash consistency (`promise`). It is read again before its deletion and must be
+//! unchanged, although neighbouring snapshots have been deleted and merged. A failed command must create either all
+//! snapshots of the group or none.
 
 mod chain;
 mod promise;
@@ -26,33 +27,33 @@ use chain::{CELLS, Cell, Chain, VOLUME_BYTES};
 
 const VOLUMES: [&str; 2] = ["chain-a", "chain-b"];
 const CHAINS: u64 = 3;
-/// Groups that exist at one time.
+/// The number of snapshot groups that are kept at a time.
 const KEPT: usize = 4;
-/// And so many more that are being deleted.
+/// The maximum number of further snapshot groups that are being deleted.
 const RETIRING: usize = 8;
-/// Longer than any round of faults.
+/// Timeout for IO and retries; longer than any round of faults.
 const PATIENCE: Duration = Duration::from_secs(150);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// How the snapshots of the two volumes are taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Method {
-    /// By one command.
+    /// Atomically, by one command.
     Group,
-    /// A planted bug: one after the other, with writes in between, and judged as a group.
+    /// A planted bug: one after the other with writes in between, but checked as a group.
     OneByOne,
 }
 
-/// What the workload saw.
+/// The results of the snapshot workload.
 #[derive(Debug, Default)]
 pub struct Tally {
-    /// Groups that were taken and judged.
+    /// The number of snapshot groups that were taken and passed the check.
     pub judged: usize,
-    /// Broken promises.
+    /// The consistency violations found.
     pub violations: Vec<String>,
 }
 
-/// The workload while it runs.
+/// A handle to the running snapshot workload.
 #[derive(Debug)]
 pub struct SnapshotWorkload {
     stop: Arc<AtomicBool>,
@@ -60,10 +61,10 @@ pub struct SnapshotWorkload {
 }
 
 impl SnapshotWorkload {
-    /// Makes its volumes and starts.
+    /// Creates the workload's volumes and starts it.
     ///
     /// # Errors
-    /// When the volumes cannot be made.
+    /// If the volumes cannot be created.
     pub fn start(cluster: &Cluster, method: Method, seed: u64, recorder: &Arc<Recorder>) -> Result<Self, ClusterError> {
         cluster.create_volume(VOLUMES[0], VOLUME_BYTES)?;
         let servers = cluster.create_volume(VOLUMES[1], VOLUME_BYTES)?;
@@ -73,14 +74,14 @@ impl SnapshotWorkload {
         Ok(Self { stop, thread: thread::spawn(move || taker.run()) })
     }
 
-    /// Ends after the snapshot that is under way, and reads those that are left once more.
+    /// Stops after the snapshot in progress, verifies the remaining snapshots once more, and returns the results.
     pub fn stop(self) -> Tally {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.join().expect("a workload that panics is a bug here")
     }
 }
 
-/// The snapshots of both volumes, and what they had in the cells of each chain.
+/// The snapshots of both volumes, and the values first read from each chain's cells.
 struct Group {
     names: [String; 2],
     cells: Vec<Vec<u64>>,
@@ -110,7 +111,8 @@ impl Taker {
         tally
     }
 
-    /// Ends at the first violation, which leaves the snapshot to be looked at.
+    /// Takes, checks and deletes snapshots until stopped. Returns at the first violation, keeping the snapshot for
+    /// inspection.
     fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, judged: &mut usize) -> Result<(), String> {
         let (mut kept, mut retiring) = (Vec::new(), Vec::new());
         let joined = |thread: ScopedJoinHandle<'s, Result<(), String>>| thread.join().expect("a panic is a bug here");
@@ -124,7 +126,8 @@ impl Taker {
             }
             if kept.len() > KEPT {
                 let group = kept.remove(round % kept.len());
-                // Unmapping takes a second, in which faults would meet no snapshot that is being taken.
+                // Delete in the background: unmapping takes a second, during which faults would hit no snapshot
+                // creation.
                 retiring.push(scope.spawn(move || self.is_unchanged(&group).and_then(|()| self.delete(&group))));
             }
             if retiring.len() > RETIRING {
@@ -184,7 +187,7 @@ impl Taker {
         }
     }
 
-    /// Only a read that fails is tried again; wrong content is a violation at once.
+    /// Reads all cells of a snapshot group. IO errors are retried, but corrupt content is a violation immediately.
     fn read(&self, names: &[String; 2]) -> Result<Vec<Vec<u64>>, String> {
         let mut disks: [Option<NbdClient>; 2] = [None, None];
         let mut read = |Cell { volume, offset, block }| {
@@ -202,7 +205,7 @@ impl Taker {
         self.chains.iter().map(|chain| (0..CELLS).map(|cell| read(chain.cell(cell))).collect()).collect()
     }
 
-    /// Under faults any step may end without an answer, so the list decides whether it is done.
+    /// Unmaps and deletes a snapshot group. Any command may fail under faults, so the snapshot list decides success.
     fn delete(&self, Group { names, .. }: &Group) -> Result<(), String> {
         persist(|| {
             thread::scope(|scope| {
@@ -220,7 +223,7 @@ impl Taker {
     }
 }
 
-/// Tries until the faults let it succeed.
+/// Retries `attempt` until it succeeds or `PATIENCE` has passed.
 fn persist<T, E: ToString>(mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, String> {
     let started = Instant::now();
     loop {

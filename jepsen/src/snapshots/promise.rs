@@ -1,12 +1,12 @@
-//! Judges one snapshot against one chain of writes. Pure.
+//! Checks one snapshot for crash consistency against one chain of writes. Pure.
 //!
-//! A chain writes the numbers 1, 2, 3, … into its cells in turn, each only after the one before was acknowledged. So the promise
-//! comes to this: the cells are as they were after some write *n*, and *n* lies between the last write that was acknowledged when
-//! the command was sent and the last one that was issued when it returned.
+//! A chain writes the numbers 1, 2, 3, … into its cells in rotation, each only after the previous write was
+//! acknowledged. So a snapshot is consistent if its cells are as they were after some write *n*, where *n* lies between
+//! the last write acknowledged before the snapshot command was sent and the last write issued before it returned.
 
 use std::ops::RangeInclusive;
 
-/// A broken promise.
+/// A violation of the snapshot guarantee.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Violation {
     #[error("write {0} was acknowledged before the command was sent, and is missing")]
@@ -17,7 +17,8 @@ pub(super) enum Violation {
     Gap { newest: u64, missing: u64 },
 }
 
-/// Write *n* goes to cell *n* modulo their number; a cell that was never written has 0.
+/// Checks that `cells` are the state after a write in `allowed`. Write *n* goes to cell *n* % len; an unwritten cell is
+/// 0.
 pub(super) fn check(cells: &[u64], allowed: &RangeInclusive<u64>) -> Result<(), Violation> {
     let newest = cells.iter().copied().max().unwrap_or(0);
     if newest < *allowed.start() {

@@ -18,19 +18,19 @@ use crate::{
     nbd::{Address, NbdClient, NbdError},
 };
 
-/// While the server is away.
+/// Delay between connection attempts while the server is down.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// Of all operations; the rest are reads. More writes than reads leave more outcomes open, fewer are seen.
+/// The share of writes among all operations. More writes give more unknown outcomes, but fewer are seen by a read.
 const WRITES_PERCENT: u32 = 55;
-/// Of all writes.
+/// The share of writes that use FUA.
 const FUA_PERCENT: u32 = 15;
-/// Of all operations: a FLUSH goes before.
+/// The share of operations that are preceded by a FLUSH.
 const FLUSH_PERCENT: u32 = 2;
 
 pub(super) struct Client {
     load: Load,
     server: Address,
-    /// From 1: 0 is nobody's, as in [`Value::INITIAL`].
+    /// The client's number, from 1; 0 is reserved for [`Value::INITIAL`].
     number: u64,
     process: ProcessId,
     written: u64,
@@ -48,13 +48,13 @@ impl Client {
         Self { load, server, number, process: ProcessId(index), written: 0, connection: None, random, recorder }
     }
 
-    /// One operation, or one attempt at connecting.
+    /// Performs one operation, or one connection attempt.
     pub(super) fn step(&mut self, stop: &AtomicBool) {
         let Some(mut connection) = self.connection.take().or_else(|| self.connect()) else {
             thread::sleep(RECONNECT_PAUSE);
             return;
         };
-        // The server may be gone by now; only then is nothing recorded, because nothing was asked.
+        // If the FLUSH fails, drop the connection. Nothing is recorded, because no read or write was invoked.
         if self.random.random_range(0..100) < FLUSH_PERCENT && connection.flush().is_err() {
             return;
         }
@@ -80,7 +80,7 @@ impl Client {
         NbdClient::open(self.server.clone(), &self.load.export, self.load.patience).ok()
     }
 
-    /// Returns whether the connection is still good.
+    /// Writes a new value to `block`. Returns whether the connection is still usable.
     fn write(&mut self, connection: &mut NbdClient, block: Block) -> bool {
         self.written += 1;
         let value = Value::of(self.number, self.written);
@@ -92,7 +92,7 @@ impl Client {
                 self.recorder.record(What::Ok { op, content: None });
                 true
             }
-            // Also an error that the server named: it may have failed on one copy only, or late.
+            // Even an error reply leaves the outcome unknown: the write may have reached one replica, or execute late.
             Err(error) => self.lost_track(op, &error),
         }
     }
@@ -106,7 +106,7 @@ impl Client {
                 self.recorder.record(What::Ok { op, content });
                 true
             }
-            // A read that told nothing changed nothing.
+            // A failed read has no effect, so its outcome is certain.
             Err(error) => {
                 self.recorder.record(What::Fail { op, why: error.to_string() });
                 false
@@ -114,7 +114,7 @@ impl Client {
         }
     }
 
-    /// The operation may be under way for ever, so this process is as good as stuck, and another goes on.
+    /// Records an unknown outcome. The operation may stay in flight for ever, so the client continues as a new process.
     fn lost_track(&mut self, op: OperationId, error: &NbdError) -> bool {
         self.recorder.record(What::Unknown { op, why: error.to_string() });
         self.process = ProcessId(self.process.0 + self.load.clients);

@@ -1,7 +1,7 @@
 //! The workload: clients that read and write a few 4 KiB blocks, so few that they contend.
 //!
 //! Each client is a thread with one connection and one request at a time. Every write's content is unique and fills its
-//! block ([`stamp`]), so a read tells whose write it saw and whether it saw all of it.
+//! block ([`stamp`]), so a read reveals which write it saw and whether the block is torn.
 
 mod client;
 pub mod stamp;
@@ -21,52 +21,52 @@ use crate::{
 };
 use client::Client;
 
-/// What the protocol unit of the product is, and of every request here.
+/// The product's atomic block size, and the size of every request in the workload.
 pub const BLOCK_BYTES: usize = 4096;
-/// Neighbours in a chunk share a version and a placement group; other chunks are mostly in other groups.
+/// Workload blocks per chunk. Blocks of one chunk share a version and a PG; other chunks are mostly in other PGs.
 const BLOCKS_IN_A_CHUNK: u64 = 2;
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Where in its chunk the first block lies: off the edges, where nothing is special.
+/// The offset of the first block within its chunk, away from the chunk's edges.
 const OFFSET_IN_CHUNK_BYTES: u64 = 64 << 10;
 
-/// What the workload is.
+/// The parameters of the workload.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// The NBD servers that show the volume: each client uses one, in turn.
+    /// The NBD servers that export the volume; clients are assigned round-robin.
     pub servers: Vec<Address>,
     /// The export, large enough for all blocks.
     pub export: String,
-    /// How many read and write at the same time.
+    /// The number of concurrent clients.
     pub clients: u32,
-    /// How many blocks.
+    /// The number of blocks that the clients contend for.
     pub blocks: u64,
-    /// Decides who does what.
+    /// Seeds the clients' random choices.
     pub seed: u64,
-    /// The longest wait for one answer; longer than the product's own deadline, which is 120 s.
+    /// The timeout for one reply; should exceed the product's IO deadline of 120 s.
     pub patience: Duration,
-    /// How long a client thinks between two operations, at most: keeps the load of a slow machine bearable.
+    /// A client's maximum think time between two operations, which limits the load on a slow machine.
     pub most_think_time: Duration,
 }
 
 impl Load {
-    /// Where a block lies in the volume.
+    /// Returns the offset of a block in the volume.
     pub const fn offset(block: Block) -> u64 {
         let Block(block) = block;
         block / BLOCKS_IN_A_CHUNK * CHUNK_BYTES + OFFSET_IN_CHUNK_BYTES + block % BLOCKS_IN_A_CHUNK * BLOCK_BYTES as u64
     }
 
-    /// The chunk of the volume that has it.
+    /// Returns the index of the chunk that contains a block.
     pub const fn chunk(block: Block) -> u64 {
         Self::offset(block) / CHUNK_BYTES
     }
 
-    /// What a volume needs to hold all blocks.
+    /// Returns the volume size needed for all blocks.
     pub const fn volume_bytes(&self) -> u64 {
         self.blocks.div_ceil(BLOCKS_IN_A_CHUNK) * CHUNK_BYTES
     }
 }
 
-/// A workload that runs.
+/// A handle to the running workload.
 #[derive(Debug)]
 pub struct Workload {
     stop: Arc<AtomicBool>,
@@ -91,7 +91,7 @@ impl Workload {
         Self { stop, threads }
     }
 
-    /// Lets each client end the operation it has under way and ends it.
+    /// Stops all clients, waiting for each to finish its operation in flight.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
@@ -100,10 +100,10 @@ impl Workload {
     }
 }
 
-/// Reads every block once through one of the servers, as a process of its own.
+/// Reads every block once through `server`, and records the reads under `process`.
 ///
 /// # Errors
-/// At the first block that cannot be read; by then the server has tried for as long as it ever does.
+/// At the first block that cannot be read; the server has exhausted its own retries by then.
 pub fn read_all(load: &Load, server: &Address, process: ProcessId, recorder: &Recorder) -> Result<(), NbdError> {
     read(load, server, (0..load.blocks).map(Block), process, recorder)
 }
@@ -111,7 +111,7 @@ pub fn read_all(load: &Load, server: &Address, process: ProcessId, recorder: &Re
 /// As [`read_all`], for some blocks.
 ///
 /// # Errors
-/// As [`read_all`], or when the load's patience is over.
+/// As [`read_all`], or if a reply takes longer than `load.patience`.
 pub fn read(
     load: &Load,
     server: &Address,

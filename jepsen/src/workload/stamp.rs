@@ -1,5 +1,5 @@
-//! The content of a block: one 32-byte stamp, repeated to its end, so that a read shows which write it saw, whether it is
-//! of this block and of this run, and whether two writes are mixed.
+//! The content of a block: one 32-byte stamp, repeated to fill it. A read thus shows which write it saw, whether the
+//! data belongs to this block and this run, and whether the block is torn.
 //!
 //! Stamp (little-endian): magic u64, run u64, block u64, value u64. A block of zeros was never written.
 
@@ -12,12 +12,12 @@ const STAMP_BYTES: usize = 32;
 const STAMPS: usize = BLOCK_BYTES / STAMP_BYTES;
 /// "pflexjep" as bytes.
 const MAGIC: u64 = u64::from_le_bytes(*b"pflexjep");
-/// More kinds of parts than this in one block are not listed.
+/// The maximum number of distinct stamps listed in the description of a torn block.
 const MOST_PARTS: usize = 6;
 
 const _: () = assert!(STAMP_BYTES * STAMPS == BLOCK_BYTES);
 
-/// The content that writes `value` to `block`.
+/// Returns the content for writing `value` to `block`.
 pub fn write(run: u64, block: Block, value: Value) -> [u8; BLOCK_BYTES] {
     let mut data = [0; BLOCK_BYTES];
     for stamp in data.chunks_exact_mut(STAMP_BYTES) {
@@ -28,9 +28,9 @@ pub fn write(run: u64, block: Block, value: Value) -> [u8; BLOCK_BYTES] {
     data
 }
 
-/// What a block's content says.
+/// Decodes a block's content into the value written, or a description of the corruption.
 pub fn read(run: u64, block: Block, data: &[u8; BLOCK_BYTES]) -> Content {
-    // What the stamps are, in words only if they are not all alike: this runs for every read.
+    // Fast path for identical stamps: this runs for every read.
     let first = &data[..STAMP_BYTES];
     if data.chunks_exact(STAMP_BYTES).all(|stamp| stamp == first) {
         return match parse(run, block, first) {
@@ -53,7 +53,7 @@ pub fn read(run: u64, block: Block, data: &[u8; BLOCK_BYTES]) -> Content {
     Content::Broken(text)
 }
 
-/// The value of a stamp that belongs here, or what else it is.
+/// Returns the value of a stamp from this run and block, or else a description of what the stamp is.
 fn parse(run: u64, block: Block, stamp: &[u8]) -> Result<Value, String> {
     let mut words = stamp.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().expect("eight bytes")));
     let mut next = || words.next().expect("a stamp has four words");
