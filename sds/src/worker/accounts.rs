@@ -1,4 +1,4 @@
-//! What tokens were used for, and which were refused, until the MDM has heard of it.
+//! Accounting of token usage and of refused tokens, buffered until it is reported to the MDM.
 
 use std::collections::HashMap;
 
@@ -7,10 +7,10 @@ use pflex_proto::{ids::TokenId, pb::TokenUse};
 use super::{command::Report, worker::Worker};
 use crate::admission::{BadTokens, told};
 
-/// Used tokens that are told of at once: in per-io mode each operation has one.
+/// Maximum number of tokens in one usage report. In per-io mode every operation has its own token.
 const MOST_USES: usize = 16_384;
 
-/// See the module.
+/// Token usage and token refusals since the last report.
 #[derive(Debug, Default)]
 pub(super) struct Accounts {
     uses: HashMap<TokenId, TokenUse>,
@@ -18,7 +18,7 @@ pub(super) struct Accounts {
 }
 
 impl Worker {
-    /// An operation under a token was carried out.
+    /// Records an operation that was executed under `token`.
     pub(super) fn note_use(&mut self, token: TokenId, wrote: bool, bytes: u64) {
         if self.accounts.uses.len() >= MOST_USES {
             self.send_uses();
@@ -37,7 +37,7 @@ impl Worker {
     pub(super) fn send_uses(&mut self) {
         if !self.accounts.uses.is_empty() {
             let uses = self.accounts.uses.drain().map(|(_, used)| used).collect();
-            // Accounting never slows IO: what finds no room is lost, and said so.
+            // Accounting must never slow IO: if the report queue is full, the report is dropped with a warning.
             if self.reports.try_send(Report::Uses(uses)).is_err() {
                 tracing::warn!(device = %self.own.device, "token uses were not reported: too many reports wait");
             }

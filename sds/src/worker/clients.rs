@@ -1,4 +1,4 @@
-//! Clients: greeting, sessions, requests, answers.
+//! Client (SDC) connections: handshake, sessions, requests and replies.
 
 use bytes::Bytes;
 use pflex_common::{clock::MonotonicTime, frames::Frame, map::ClusterMap};
@@ -32,7 +32,7 @@ use crate::{
 };
 
 impl Worker {
-    /// Answers a greeting, and takes the connection into service if nothing is wrong with it.
+    /// Answers a `Hello` and registers the connection, or refuses it if the cluster, protocol version or peer is wrong.
     pub(super) fn on_accepted(&mut self, accepted: Accepted) {
         let Accepted { stream, hello, request_id, leftover } = accepted;
         let stream = match stream.join() {
@@ -58,7 +58,8 @@ impl Worker {
         };
         let version = version.unwrap_or(OLDEST_PROTOCOL_VERSION);
         if let Some((code, why)) = wrong {
-            // Not registered under its party: nothing of it may count.
+            // Register under a dummy identity, so that nothing on this connection counts as coming from the claimed
+            // peer.
             let nobody = Party::Sdc { sdc: SdcId(0), process: ProcessId::default() };
             let id = self.register((nobody, version), stream, leftover, None);
             self.refuse(id, request_id, code, why, None);
@@ -116,7 +117,7 @@ impl Worker {
             self.ask_for_keys(refused);
         })?;
         if let Some((sdc, volume)) = opened.retires {
-            // S9: what older generations queued is ordered by now or discarded before this is answered.
+            // S9: requests of older session generations must be ordered or discarded before this reply is sent.
             let older = self.pending.matching(|pending| (pending.sdc, pending.volume) == (sdc, volume));
             self.cancel(older);
             self.decide();
@@ -152,7 +153,7 @@ impl Worker {
         self.begin_read(id, frame, (&io, token), Asks::Changes(since))
     }
 
-    /// A volume is compared with frozen ones of its own tree.
+    /// Checks that `since` is a frozen snapshot in the volume's tree; a volume can be compared only with those.
     fn may_compare(&self, io: &IoHeader, since: VolumeId) -> Result<(), Refused> {
         let fits =
             |map: &ClusterMap| map.volumes.get(&since).map(|base| base.layers.frozen && base.vtree == io.chunk.vtree);
@@ -208,20 +209,20 @@ impl Worker {
                 return Err((RefusalCode::BadRange, "a trim is of whole 4 KiB blocks".into()).into());
             }
             WriteKind::Trim | WriteKind::Zero if whole_blocks => replication::WriteKind::Zeroes,
-            // Written like any bytes, so that their space is there for what comes later.
+            // Written as ordinary data, so that the space is allocated for later writes.
             WriteKind::ZeroNoHole if whole_blocks => {
                 let zeros = Bytes::from(vec![0; io.length as usize]);
                 let sums = store::zero_checksums((io.length / BLOCK_SIZE) as usize);
                 replication::WriteKind::Data(Payload::verified(zeros, sums))
             }
-            // Edges that share a block with other data are merged like any bytes (S15).
+            // Unaligned ranges share a block with other data, so they take the read-modify-write path (S15).
             WriteKind::Trim | WriteKind::Zero | WriteKind::ZeroNoHole => {
                 replication::WriteKind::Data(Payload::verified(Bytes::from(vec![0; io.length as usize]), []))
             }
         };
         let needs_space = matches!(kind, replication::WriteKind::Data(_));
         let (request, trace) = self.pend(id, (sdc, authority), &io, Asks::Write, &frame);
-        // Head and space are decided when it has passed the gate.
+        // The target layer and the space reservation are decided after the write has passed the snapshot gate.
         let write = ClientWrite {
             request,
             epoch: io.epoch,
@@ -242,7 +243,8 @@ impl Worker {
         Ok(())
     }
 
-    /// In a `sync` pool whatever was acknowledged is durable already, whatever the volatility id is (S14).
+    /// Handles FLUSH. A `sync` pool replies at once, whatever the volatility id: its acknowledged writes are already
+    /// durable (S14).
     fn on_flush(&mut self, id: ConnectionId, frame: &Frame) -> Result<(), Refused> {
         let request: FlushRequest = token::unsealed(&frame.body).map_err(malformed)?;
         let io = &request.io;
@@ -271,15 +273,15 @@ impl Worker {
         admitted.inspect_err(|refused| self.ask_for_keys(refused))
     }
 
-    /// A token under a key that was made since the last ones came (S21).
+    /// Asks the daemon to fetch the signing keys if a token names a key that is newer than those known here (S21).
     fn ask_for_keys(&self, refused: &Refused) {
         if refused.flaw == Some(Flaw::UnknownKey) {
-            // A full queue means that others said so already.
+            // If the queue is full, other requests have already reported this.
             drop(self.reports.try_send(Report::UnknownKey));
         }
     }
 
-    /// Notes who waits for the answer; returns also which request the copies are told to work for.
+    /// Registers a pending request. Returns its id and the trace context to forward to the other replicas.
     fn pend(
         &mut self,
         connection: ConnectionId,
@@ -315,19 +317,19 @@ impl Worker {
         }
     }
 
-    /// Refuses a pending request that no core has seen.
+    /// Refuses a pending request that has not reached a replication core.
     pub(super) fn turn_away(&mut self, request: RequestId, code: RefusalCode, why: String) {
         let Some(pending) = self.pending.remove(request) else { return };
         pending.span.end(self.own.device, &pending, || Some(why.clone()));
         self.refuse(pending.connection, pending.frame_request, code, why, None);
     }
 
-    /// The core's answer to a client.
+    /// Sends the replication core's outcome for a request to the client.
     pub(super) fn answer(&mut self, request: RequestId, outcome: Outcome<Payload>) {
         let Some(pending) = self.pending.remove(request) else { return self.on_piece_read(request, outcome) };
         let (id, request_id) = (pending.connection, pending.frame_request);
         if let Some(chunk) = pending.creates.filter(|chunk| !self.pending.creates(pending.pg, *chunk)) {
-            // Used up if the write was ordered; if it was refused, nobody else would free it.
+            // An ordered write has consumed the reservation; that of a refused write would leak unless released here.
             self.store.release_reservation(pending.pg, chunk);
         }
         pending.span.end(self.own.device, &pending, || match &outcome {
@@ -344,7 +346,7 @@ impl Worker {
                 self.connections.push(id, FrameKind::FlushReply, request_id, &FlushReply { volatility }, Bytes::new());
             }
             Outcome::Read { data } => {
-                // S20: checked again now that the data is here.
+                // S20: check the token again after the data was fetched.
                 let in_force = pending.authority.as_ref().map(|authority| authority.is_in_force(self.surroundings()));
                 if let Some(Err(Refused { code, why, .. })) = in_force {
                     return self.refuse(id, request_id, code, why, None);
@@ -368,7 +370,7 @@ impl Worker {
             Outcome::Refused(replication::Refusal::Cancelled) if pending.called_back => {
                 self.refuse(id, request_id, RefusalCode::NotReady, "the volume has begun a new layer".into(), None);
             }
-            // L17: what a client never sends again need not be remembered for it.
+            // L17: the client will never resend this operation, so the volume move need not record its id.
             Outcome::Refused(replication::Refusal::OldOperation) if pending.authority.is_none() => {
                 let reply = WriteReply { volatility: VolatilityId::default(), version: Version::ZERO };
                 self.connections.push(id, FrameKind::WriteReply, request_id, &reply, Bytes::new());
@@ -385,7 +387,7 @@ impl Worker {
         let (id, request_id) = (pending.connection, pending.frame_request);
         match AllocationReply::from_bytes(&data.data) {
             Ok(reply) => self.connections.push(id, FrameKind::AllocationReply, request_id, &reply, Bytes::new()),
-            // Such a payload came from here; nobody may take anything for a hole for want of it.
+            // This device encoded the payload itself. Fail rather than let the client mistake data for a hole.
             Err(error) => self.refuse(id, request_id, RefusalCode::Unreadable, error.to_string(), None),
         }
     }
@@ -422,7 +424,7 @@ impl Worker {
     }
 }
 
-/// Whether whole blocks are all zeros: nothing need travel. Their checksums say at once when they are not.
+/// Returns whether `data` is whole blocks of zeros, which need not be sent. The checksums rule out most data cheaply.
 pub(super) fn is_zeros(data: &Payload) -> bool {
     let zero = store::zero_checksums(1)[0];
     !data.checksums.is_empty()
@@ -434,7 +436,7 @@ const fn extent(io: &IoHeader) -> Extent {
     Extent { offset: io.offset, length: io.length }
 }
 
-/// A request, and the token that it brings in per-io mode.
+/// Decodes a request and, in per-io mode, the token that accompanies it.
 fn unsealed<T: Wire>(frame: &Frame) -> Result<(T, Option<Vec<u8>>), Refused> {
     let brings_token = matches!(
         frame.header.kind,

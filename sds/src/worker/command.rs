@@ -1,4 +1,4 @@
-//! What the rest of the process tells a data thread, and what it hears from it.
+//! Messages between a data thread and the rest of the process.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -16,54 +16,54 @@ use tokio::sync::{mpsc, oneshot};
 use super::scrub::ScrubOrder;
 use crate::replication::Proposal;
 
-/// A connection whose greeting named this device. It is not answered yet.
+/// A connection whose `Hello` named this device and has not been answered yet.
 #[derive(Debug)]
 pub(crate) struct Accepted {
     pub(crate) stream: Leaving,
     pub(crate) hello: Hello,
     pub(crate) request_id: u64,
-    /// What came after the greeting.
+    /// Bytes that were read past the `Hello` frame.
     pub(crate) leftover: BytesMut,
 }
 
-/// To a data thread.
+/// A message to a data thread.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// Someone connected.
+    /// A client or peer connected.
     Accepted(Accepted),
     /// The cluster map changed.
     Map(Arc<ClusterMap>),
-    /// A leader's log time (S20).
+    /// The log time as reported by an MDM leader (S20).
     Stamp { term: u64, log_time: LogTime, at: MonotonicTime },
     /// The secrets to verify tokens with.
     Secrets(Vec<Secret>),
-    /// This device's part in a scrub; none: there is nothing to do.
+    /// The scrub pass that this device should run; `None` if no pass is running.
     Scrub(Option<ScrubOrder>),
-    /// The leader closes or opens the gate of a cut, and takes the answers there.
+    /// The MDM leader's order to close or open the gate of a snapshot barrier, and the channel for the answers.
     Cut(CutOrder, mpsc::Sender<LayersReport>),
-    /// The leader asks where a volume has data, and takes the answer there.
+    /// The MDM leader's query for where a volume has data, and the channel for the answer.
     FindData(DataQuery, mpsc::Sender<LayersReport>),
-    /// The revision of the trees that each device goes by (L11).
+    /// The tree revision that each device has in force, by device id (L11).
     TreesInForce(Arc<HashMap<u32, u64>>),
-    /// The MDM refused a proposal for good.
+    /// The MDM rejected a proposal permanently.
     ProposalRejected { pg: PgId, expected_epoch: Epoch },
-    /// The MDM has accepted what this primary proposed in an epoch, and this is what came of it.
+    /// The MDM accepted this primary's proposal from epoch `proposed_in`; `config` is the result.
     Reconfigured { proposed_in: Epoch, config: PgConfig },
-    /// The MDM has committed that this primary answers in this epoch (S11).
+    /// The MDM committed the activation of this epoch, so the primary may serve IO in it (S11).
     Activated { pg: PgId, epoch: Epoch },
-    /// Blocks the thread until the sender sends or is gone, to prove that this is noticed.
+    /// Blocks the thread until the sender of `until` sends or is dropped, to test hang detection.
     #[cfg(test)]
     Hang { begun: oneshot::Sender<()>, until: std::sync::mpsc::Receiver<()> },
-    /// Finish: carry everything to disk and end.
+    /// Persists everything and ends the thread.
     Stop(oneshot::Sender<()>),
 }
 
-/// From a data thread.
+/// A message from a data thread.
 #[derive(Debug)]
 pub(crate) enum Report {
     /// A configuration change for the MDM to decide.
     Propose { device: DeviceId, proposal: Proposal },
-    /// A copy that this device fills, or has filled, is gone: what was not proposed for it yet is not proposed.
+    /// A replica that this device resyncs, or has resynced, disconnected: drop the join proposals still queued for it.
     JoinerGone { device: DeviceId, joiner: Member },
     /// A token named a key that this process does not have (S21).
     UnknownKey,

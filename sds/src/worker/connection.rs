@@ -1,4 +1,4 @@
-//! Connections of a data thread: one task reads frames, one sends them; they decide nothing.
+//! One connection of a data thread: a task that reads frames and a task that sends them. Neither interprets a frame.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -19,19 +19,20 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admission::ConnectionId;
 
-/// A peer that has this much unread is gone; a client that has it is not read from until it reads.
+/// Limit of unsent bytes on a connection. Beyond it a peer is disconnected, and a client's requests are not read until
+/// it catches up.
 pub(super) const MAX_UNSENT_BYTES: usize = 32 << 20;
 
-/// What connection tasks tell the loop.
+/// A message from a connection's reader task to the event loop.
 #[derive(Debug)]
 pub(super) enum Incoming {
     /// A frame.
     Frame(ConnectionId, Frame),
-    /// No more frames come.
+    /// The connection ended, with the error if there was one.
     Closed(ConnectionId, Option<FramesError>),
 }
 
-/// The sending side of a connection, as the loop holds it.
+/// The event loop's handle to the sending side of a connection.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outgoing {
     shared: Rc<Shared>,
@@ -40,7 +41,7 @@ pub(super) struct Outgoing {
 #[derive(Debug, Default)]
 struct Shared {
     queue: RefCell<FrameQueue>,
-    /// Taken by the sender task and not with the kernel yet.
+    /// Bytes that the sender task has taken from the queue but not yet written to the socket.
     sending: RefCell<usize>,
     more: Notify,
     drained: Notify,
@@ -63,7 +64,7 @@ impl Outgoing {
         self.shared.more.notify_one();
     }
 
-    /// Bytes that the peer's kernel does not have yet.
+    /// Returns the number of queued bytes not yet written to the socket.
     pub(super) fn unsent_bytes(&self) -> usize {
         self.shared.queue.borrow().waiting_bytes() + *self.shared.sending.borrow()
     }
@@ -74,7 +75,7 @@ impl Outgoing {
     }
 }
 
-/// Starts both tasks of a connection on the present thread. Its runtime must take local tasks.
+/// Starts both tasks of a connection on the current thread, whose runtime must support local tasks.
 pub(super) fn start(
     id: ConnectionId,
     stream: DataStream,
@@ -98,11 +99,11 @@ pub(super) fn start(
                 while !queue.is_empty() {
                     *shared.sending.borrow_mut() = queue.waiting_bytes();
                     if queue.send_some(&mut write).await.is_err() {
-                        // The reader meets the same end and reports it.
+                        // The reader task sees the same failure and reports it.
                         return;
                     }
                 }
-                // TLS holds what its socket did not take.
+                // TLS buffers whatever the socket did not accept.
                 if write.flush().await.is_err() {
                     return;
                 }
@@ -136,7 +137,7 @@ async fn receive(
                 Ok(None) => return None,
                 Err(error) => return Some(error),
             }
-            // A client that does not read its replies is not served more of them.
+            // Backpressure: stop reading requests from a client that does not read its replies.
             while outgoing.unsent_bytes() > MAX_UNSENT_BYTES {
                 shared.drained.notified().await;
             }
@@ -147,6 +148,6 @@ async fn receive(
         error = receive => error,
     };
     shared.closed.cancel();
-    // The loop has ended if nobody takes this.
+    // The send fails only if the event loop has ended.
     drop(inbox.send(Incoming::Closed(id, error)).await);
 }

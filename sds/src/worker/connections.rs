@@ -1,4 +1,4 @@
-//! The open connections of this device: who is at the other end of each, and which have something to send.
+//! The open connections of this device: the peer of each, and which ones have frames to send.
 
 use std::collections::HashMap;
 
@@ -18,12 +18,13 @@ use super::{
 };
 use crate::admission::ConnectionId;
 
-/// Frames of clients that wait for the loop. More would only add latency: the sockets hold them as well.
+/// Capacity of the queue of client frames. More would only add latency, because the sockets buffer frames too.
 const CLIENT_INBOX: usize = 256;
-/// Frames of other copies that wait. A lane of their own, taken first: a client flood never delays replication (S24).
+/// Capacity of the queue of frames from other replicas. The queue is separate and has priority, so that a client flood
+/// never delays replication (S24).
 const PEER_INBOX: usize = 1024;
 
-/// Who is at the other end.
+/// The kind and identity of a connection's remote end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Party {
     Sdc {
@@ -32,9 +33,9 @@ pub(super) enum Party {
     },
     Replication(Member),
     Lease(Member),
-    /// A device that copies volumes here.
+    /// A device that sends the data of a volume move to this device.
     MoveSource,
-    /// A device that volumes are copied to.
+    /// A device that receives the data of a volume move from this device.
     MoveTarget(DeviceId),
 }
 
@@ -42,20 +43,20 @@ pub(super) enum Party {
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) party: Party,
-    /// None if it was gone before it could be asked.
+    /// The remote address; `None` if the connection was already closed when it was queried.
     pub(super) address: Option<std::net::IpAddr>,
     pub(super) outgoing: Outgoing,
     /// Has frames queued since the last flush.
     dirty: bool,
-    /// Of the protocol that is spoken on it.
+    /// The negotiated protocol version.
     pub(super) version: u16,
-    /// The trees that went over it last.
+    /// The layer trees last sent and received on this connection.
     pub(super) trees: LastTrees,
     /// Dropped with the connection; tells the dialing task, if there is one, to dial again.
     _gone: Option<DropGuard>,
 }
 
-/// See the module.
+/// The table of open connections.
 #[derive(Debug)]
 pub(super) struct Connections {
     open: HashMap<ConnectionId, Connection>,
@@ -68,7 +69,7 @@ pub(super) struct Connections {
     pub(super) tap: Option<Vec<super::sim::SentFrame>>,
 }
 
-/// What comes in on all connections.
+/// The receive queues that all connections feed.
 #[derive(Debug)]
 pub(super) struct Inboxes {
     pub(super) clients: mpsc::Receiver<Incoming>,
@@ -91,7 +92,7 @@ impl Connections {
         (connections, Inboxes { clients, peers })
     }
 
-    /// Starts the tasks of a connection, on which this version of the protocol is spoken.
+    /// Starts the tasks of a connection that uses protocol `version`.
     pub(super) fn open(
         &mut self,
         (party, version): (Party, u16),
@@ -129,7 +130,7 @@ impl Connections {
         Some(connection.party)
     }
 
-    /// The device closes.
+    /// Closes every connection, for device shutdown.
     pub(super) fn close_all(&self) {
         for connection in self.open.values() {
             connection.outgoing.close();
@@ -148,7 +149,7 @@ impl Connections {
         self.push_traced(id, (kind, request_id), None, message, payload);
     }
 
-    /// The same, for a client's request; a peer of an older release is not told which.
+    /// Queues a frame with the trace context of a client request. The context is omitted for peers too old to know it.
     pub(super) fn push_traced(
         &mut self,
         id: ConnectionId,
@@ -176,7 +177,7 @@ impl Connections {
         }
     }
 
-    /// Lets the sockets have what is queued.
+    /// Wakes the sender task of every connection that has queued frames.
     pub(super) fn flush(&mut self) {
         for id in self.dirty.drain(..) {
             if let Some(connection) = self.open.get_mut(&id) {

@@ -1,4 +1,5 @@
-//! Between the store's types and the core's: runs of blocks, operations, and what differs between two copies.
+//! Conversions between the types of the store and of the replication core: block runs, operations and replica
+//! differences.
 
 use pflex_proto::{geometry::BLOCK_SIZE, ids::LayerId};
 
@@ -8,7 +9,7 @@ use crate::{
     store::{self, BlockRange, ReadData, Run},
 };
 
-/// The bytes asked for out of the whole blocks read. Checksums stay only if whole blocks were asked for.
+/// Extracts `extent` from a read of whole blocks. The checksums are kept only if the extent covers the whole read.
 pub(super) fn cut(read: &ReadData, range: BlockRange, extent: Extent) -> Payload {
     let start = (extent.offset - u32::from(range.first()) * BLOCK_SIZE) as usize;
     let data = read.data.slice(start..start + extent.length as usize);
@@ -19,12 +20,13 @@ pub(super) fn cut(read: &ReadData, range: BlockRange, extent: Extent) -> Payload
     }
 }
 
-/// A block of a list that may be short: nothing there is zeros.
+/// Returns a block's checksum. Blocks past the end of `sums` count as zeros.
 fn sum_of(sums: &[u32], block: usize, zero: u32) -> u32 {
     sums.get(block).copied().unwrap_or(zero)
 }
 
-/// From the first to the last block in which two copies of a chunk differ; none: they are equal.
+/// Returns the range from the first to the last block in which two replicas of a chunk differ; `None` if they are
+/// equal.
 pub(super) fn hull(own: &[u32], theirs: &[u32]) -> Option<BlockRange> {
     let zero = store::zero_checksums(1)[0];
     let differs = |block: &u16| sum_of(own, (*block).into(), zero) != sum_of(theirs, (*block).into(), zero);
@@ -33,7 +35,8 @@ pub(super) fn hull(own: &[u32], theirs: &[u32]) -> Option<BlockRange> {
     BlockRange::new(first, last + 1 - first)
 }
 
-/// The blocks of `read`, from this block of the chunk on, that differ from `theirs`, neighbours together.
+/// Returns the runs of adjacent blocks in `read` whose checksums differ from `theirs`. `read` starts at block `from` of
+/// the chunk.
 pub(super) fn difference(read: &ReadData, from: u16, theirs: &[u32]) -> Vec<BlockRun<Payload>> {
     let zero = store::zero_checksums(1)[0];
     let differs = |block: usize| read.checksums[block] != sum_of(theirs, usize::from(from) + block, zero);

@@ -1,8 +1,8 @@
-//! This device's part in cuts: it puts maps in force, closes and opens gates as the leader says, and tells it when the
-//! closed layers are on disk on every in-sync copy (L7).
+//! This device's part in snapshot barriers: it puts maps in force, closes and opens gates on the MDM leader's orders,
+//! and reports when the closed layers are durable on every in-sync replica (L7).
 //!
-//! Orders may come twice, late, or from a leader that is none any more. Each names its attempt, and one that is not running
-//! by the map in force is ignored.
+//! Orders may be duplicated, late, or from a deposed leader. Each names its barrier attempt, and is ignored unless that
+//! attempt is running in the map in force.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,20 +18,22 @@ use tokio::sync::mpsc;
 use super::{heads::Attempt, worker::Worker};
 use crate::{payload::Payload, replication::Event};
 
-/// The attempts that have closed here and whose end the map has not told yet.
+/// The barrier attempts whose gate has closed here and that are still running according to the map.
 pub(super) type Closings = BTreeMap<Attempt, Closing>;
 
-/// An attempt that has closed here.
+/// A barrier attempt whose gate has closed here.
 #[derive(Debug)]
 pub(super) struct Closing {
-    /// The led groups that are not settled yet, each with the last sequence that it had ordered when the gate closed.
+    /// The PGs with their primary here that have not settled yet, each with its last ordered sequence when the gate
+    /// closed.
     unsettled: Vec<(PgId, Sequence)>,
-    /// Who waits to hear that all are settled.
+    /// The channel on which to notify the MDM leader once all PGs have settled.
     leader: Option<mpsc::Sender<LayersReport>>,
 }
 
 impl Worker {
-    /// The trees and configurations of a map are on disk. Heads and trees go first, so that they come with the lead (L5).
+    /// Applies a map whose trees and PG configurations are durable. Head layers and trees go first, so that a new
+    /// primary already has them (L5).
     pub(super) fn put_in_force(&mut self, map: &Arc<ClusterMap>, configurations: Vec<(PgId, Event<Payload>)>) {
         let has_other_trees = !map.trees.is_same(&self.heads.map().trees);
         let pool = |map: &ClusterMap| map.devices.get(&self.own.device).and_then(|device| device.pool);
@@ -40,14 +42,14 @@ impl Worker {
         self.call_back(&raised);
         self.closings.retain(|attempt, _| self.heads.has_closed(*attempt));
         if has_other_trees {
-            // The tree that a move fills has the layers of the one that it leaves.
+            // The target tree of a volume move has the same layers as the source tree.
             let targets = map.moves().map(|(tree, moving)| (moving.to_tree, Arc::clone(&tree.layers)));
             let trees = map.trees.values().map(|tree| (tree.id, Arc::clone(&tree.layers)));
             let trees = Arc::new(trees.chain(targets).collect());
             self.tell_all(|| Event::Trees(Arc::clone(&trees)));
             self.trees = trees;
         }
-        // The devices of a pool that this one has just joined wait for its word, too.
+        // After this device joins a pool, the pool's other devices also wait for it to report its tree revision.
         if has_other_trees || (has_other_pool && !map.trees.is_empty()) {
             self.merging.trees_changed();
         }
@@ -79,20 +81,20 @@ impl Worker {
         if raised.is_empty() {
             return;
         }
-        // First, because nothing may be ordered into the old layers after the sequences are noted.
+        // Recall unordered writes first: nothing may be ordered into the old layers after the sequences are recorded.
         self.call_back(&raised);
         let last = |pg| self.slots.get(&pg).map(|slot| slot.core.status().last).unwrap_or_default();
         let unsettled = self.led_groups().map(|pg| (pg, last(pg))).collect();
         self.closings.insert(attempt, Closing { unsettled, leader: None });
     }
 
-    /// The groups that this device leads by the map in force.
+    /// Returns the PGs whose primary is this device in the map in force.
     pub(super) fn led_groups(&self) -> impl Iterator<Item = PgId> {
         let groups = self.heads.map().pgs.values();
         groups.filter(|config| config.primary == Some(self.own.device)).map(|config| config.pg)
     }
 
-    /// Every turn of the loop: opens gates whose time is over, and reports attempts that have settled.
+    /// Opens gates that have timed out and reports attempts that have settled. Runs in every loop iteration.
     pub(super) fn advance_cuts(&mut self) {
         if self.closings.is_empty() {
             return;
@@ -104,7 +106,7 @@ impl Worker {
         }
         let mut settled = Vec::new();
         for (attempt, closing) in &mut self.closings {
-            // A group that is being opened may still take or undo writes of the primary before (S1).
+            // A PG that is still reconciling may yet adopt or undo writes of the previous primary (S1).
             closing.unsettled.retain(|(pg, last)| {
                 !self.slots.get(pg).is_some_and(|slot| slot.core.is_serving() && slot.core.status().committed >= *last)
             });
@@ -118,7 +120,8 @@ impl Worker {
         }
     }
 
-    /// S16: the first byte of data that a shrink would cut off in the groups led here, if it may not.
+    /// For a shrink that must not discard data, returns the first data byte past the new size in this primary's PGs
+    /// (S16).
     fn data_in_the_way(&self, volume: &VolumeInfo) -> Option<u64> {
         self.first_data(volume, volume.layers.cut.filter(|cut| cut.must_be_empty)?.hold_from_byte?)
     }
@@ -154,6 +157,6 @@ impl Worker {
 }
 
 fn tell(leader: &mpsc::Sender<LayersReport>, answer: CutAnswer) {
-    // An answer that is lost fails the attempt, and the leader begins another one.
+    // A lost answer fails the attempt, and the MDM leader starts another.
     drop(leader.try_send(LayersReport { report: Some(Report::Cut(answer)) }));
 }

@@ -1,8 +1,10 @@
-//! Proof of death (S8), this device's half of it: which peers have ended, so that nobody waits for the leases they held.
+//! This device's half of proof of death (S8): finds peers that have terminated, so that their leases need not be waited
+//! out.
 //!
-//! A life of a peer has ended when a newer one has registered; or when its own connections here were closed by its end,
-//! new ones are refused, and the leader of the MDMs has found the same. Either half alone proves nothing: a firewall may
-//! refuse, and a process that ends may close its listener before its last connection. Timeouts prove nothing.
+//! A peer's incarnation has ended if a newer one has registered. It has also ended if the peer closed its connections
+//! to this device, refuses new ones, and the MDM leader has observed the same. Either observation alone proves nothing:
+//! a firewall may reject connections, and an exiting process may close its listener before its last connection.
+//! Timeouts prove nothing.
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
@@ -20,18 +22,19 @@ use crate::{
     replication::{Event, limits::LEASE_GRANTED},
 };
 
-/// Between two tries of a peer that closed its connections. A process that ends cleanly closes its listener last.
+/// Interval between probes of a peer that closed its connections. A process that exits cleanly closes its listener
+/// last.
 const TRY_EVERY: Duration = Duration::from_millis(20);
-/// Peers found refused that wait for the loop.
+/// Capacity of the queue that tells the event loop which peers refused a probe.
 const MAX_REFUSED: usize = 64;
 
 /// Peers that closed their connections.
 #[derive(Debug)]
 pub(super) struct Deaths {
     found: mpsc::Sender<Member>,
-    /// Being tried; dropping it ends that.
+    /// Peers being probed; dropping the guard cancels the probe.
     tried: HashMap<DeviceId, (Member, DropGuard)>,
-    /// New connections are refused.
+    /// Peers that refuse new connections.
     refused: HashMap<DeviceId, Member>,
 }
 
@@ -41,7 +44,7 @@ impl Deaths {
         (Self { found, tried: HashMap::new(), refused: HashMap::new() }, receiver)
     }
 
-    /// A connection of this or a later life of the device is up.
+    /// Clears any suspicion of a device because it has connected again.
     pub(super) fn is_here(&mut self, member: Member) {
         self.tried.remove(&member.device);
         self.refused.remove(&member.device);
@@ -51,9 +54,9 @@ impl Deaths {
         let stop = CancellationToken::new();
         let found = self.found.clone();
         let trying = stop.clone().run_until_cancelled_owned(async move {
-            // Afterwards the leases have lapsed anyway.
+            // After this timeout the peer's leases have expired anyway.
             if let Ok(()) = tokio::time::timeout(LEASE_GRANTED, until_refused(&at)).await {
-                // Nobody takes it when the device closes.
+                // The receiver is gone if the device is closing.
                 let _ = found.send(member).await;
             }
         });
@@ -71,15 +74,15 @@ async fn until_refused(at: &Endpoint) {
     }
 }
 
-/// Whether a connection ended because the other end closed it, and not because of what it said or how long it took.
+/// Returns whether a connection ended because the remote end closed it, rather than by a protocol error or a timeout.
 pub(super) fn closed_by_peer(error: &FramesError) -> bool {
     let FramesError::Io(error) = error else { return matches!(error, FramesError::Truncated) };
-    // With TLS a connection that ends without a word of farewell, as a dead process's does, ends unexpectedly.
+    // A TLS connection that ends without `close_notify`, as a dead process's does, yields `UnexpectedEof`.
     matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof)
 }
 
 impl Worker {
-    /// A connection was closed by its other end. If that is a peer, it may have died.
+    /// Starts probing a peer device that closed connection `id`, because the peer may have died.
     pub(super) fn suspect(&mut self, id: ConnectionId) {
         let party = self.connections.get(id).map(|connection| connection.party);
         let Some(Party::Replication(member) | Party::Lease(member)) = party else { return };
@@ -98,12 +101,12 @@ impl Worker {
         }
     }
 
-    /// The map and this device's own connections together say who has ended.
+    /// Combines the map with this device's own probes to end the leases of dead peers.
     pub(super) fn learn_of_deaths(&mut self) {
         let mut news = false;
         let map = Arc::clone(&self.map);
         for (id, device) in map.devices.iter() {
-            // A newer life has registered: the device was opened again, which its lock allows to one process at a time.
+            // Earlier incarnations have ended: the device's lock lets only one process at a time open it.
             news |= self.leases.ended(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
             let proven = map.sds.get(&device.sds).is_some_and(|sds| sds.proven_dead);
             let refused = self.deaths.refused.get(id).is_some_and(|member| member.incarnation == device.incarnation);

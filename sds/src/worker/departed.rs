@@ -1,17 +1,18 @@
-//! Copies that lost their place: this device holds data of a group that belongs to other devices now.
+//! Garbage collection of stale replicas: data on this device of a PG that is now placed on other devices.
 //!
-//! Pure core ([`Departed`]): map, time and what is held come in. A copy goes in this order, and a crash leaves it either
-//! whole with its row or without row:
-//! 1. a map as new as this device's registration says that the group is neither placed nor in sync here, somebody serves
-//!    it, and all its copies are in sync (else the old copy is the last resort of a person, unless the device is nearly
-//!    full); that for [`GRACE`], or at once if the device fills up;
-//! 2. the row of its configuration is deleted, durably: from here on a restore from backup does not count it (S19);
-//! 3. its chunks go a few at a time ([`PURGE_BATCH`]), then all that is known of the group.
+//! [`Departed`] is pure: its inputs are the map, the time and the PGs stored here. A replica is removed in these steps,
+//! so that after a crash it is either complete with its configuration row, or has no row:
+//! 1. A map at least as new as this device's registration shows that the PG is neither placed nor in sync here, has a
+//!    primary, and has all its replicas in sync (otherwise the stale replica is an operator's last resort, and stays
+//!    unless the device is nearly full). This must hold for [`GRACE`], which is skipped if the device is filling up.
+//! 2. The PG's configuration row is durably deleted. From here on a restore from backup ignores this replica (S19).
+//! 3. The chunks are deleted in batches ([`PURGE_BATCH`]), then the rest of the PG's state.
 //!
-//! Data without a row is therefore half a copy, also after a restart: it is never acted with. Configurations of the group
-//! wait until nothing is left of it; then it may join, as an empty copy. The group's core stays: it knows which leases were
-//! granted. While a restore is not over nothing goes (S19), and after it a copy of before stays for a day: a person may find
-//! out late that the wrong backup was taken.
+//! Data without a row is therefore a partially deleted replica, even after a restart, and is never used. The PG's
+//! configurations are withheld until the deletion is complete; then the device may rejoin as an empty replica. The PG's
+//! replication core stays, because it knows which leases were granted. Nothing is deleted during a restore (S19), and a
+//! replica that predates a restore stays for a day, because an operator may notice late that the wrong backup was
+//! restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -30,29 +31,29 @@ use crate::{
     store::{Dropped, MetaError},
 };
 
-/// How long maps must say so: a group that is given back meanwhile is filled from what is here.
+/// How long a stale replica is kept. If the PG returns to this device meanwhile, the resync reuses the data.
 pub(crate) const GRACE: Duration = Duration::from_secs(60);
-/// The same for a copy of before a restore from backup.
+/// The grace period for a replica that predates a restore from backup.
 const GRACE_AFTER_RESTORE: Duration = Duration::from_secs(24 * 3600);
-/// Of a device's units: with fewer free ones the space of old copies is needed, whatever they are good for.
+/// With less than 1/16 of the device's units free, stale replicas are deleted even if their PG is degraded.
 const PRESSED_BELOW: u32 = 16;
-/// The same above what clients are not given. Far from full, so that nobody is told of a pool that fills up, and nobody's writes
-/// wait, for the sake of copies that nobody needs.
+/// With less than 1/4 of the units free beyond the spare space, redundant stale replicas are deleted at once. This is
+/// far from full, so that such replicas never cause a capacity warning or block writes.
 const FILLING_BELOW: u32 = 4;
 
-/// How much the space of old copies is needed.
+/// How urgently the space of stale replicas is needed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Need {
-    /// There is enough.
+    /// There is enough free space.
     None,
-    /// What nobody would miss goes without a grace.
+    /// Stale replicas of fully redundant PGs are deleted without a grace period.
     Soon,
-    /// What a person might still want goes as well.
+    /// Stale replicas of degraded PGs, which an operator might still want, are deleted too.
     Now,
 }
 
 impl Need {
-    /// Of a device with so many units, so many of them free, and so many of those not for clients.
+    /// Computes the urgency from a device's total, free and spare units.
     const fn of(total: u32, free: u32, spare: u32) -> Self {
         if free < total / PRESSED_BELOW {
             Self::Now
@@ -64,18 +65,18 @@ impl Need {
     }
 }
 
-/// How far a copy is on its way out.
+/// How far the removal of a stale replica has progressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// It has lost its place.
+    /// The PG is placed elsewhere; the grace period is running.
     Away { since: MonotonicTime },
-    /// Its row is being deleted; its data is whole.
+    /// The configuration row is being deleted; the data is still complete.
     Forgetting,
-    /// It has no row, and some of its data.
+    /// The row is gone and the data is being deleted.
     Dropping,
 }
 
-/// See the module.
+/// Tracks the removal of this device's stale replicas.
 #[derive(Debug)]
 pub(super) struct Departed {
     own: DeviceId,
@@ -86,19 +87,19 @@ pub(super) struct Departed {
 }
 
 impl Departed {
-    /// `rests`: groups of which the store found data and no row when it was opened.
+    /// `rests` are the PGs for which the store found data but no configuration row when it was opened.
     pub(super) fn new(own: DeviceId, registered: Revision, grace: Duration, rests: Vec<PgId>) -> Self {
         let stages = rests.into_iter().map(|pg| (pg, Stage::Dropping)).collect();
         Self { own, registered, grace, stages }
     }
 
-    /// Whether no configuration of the group may be acted in yet.
+    /// Returns whether the PG's configurations must be withheld because its replica here is partially deleted.
     pub(super) fn withholds(&self, pg: PgId) -> bool {
         self.stages.get(&pg) == Some(&Stage::Dropping)
     }
 
-    /// Looks at what is held, each group with the generation of its newest configuration here. Returns those whose rows are
-    /// to be deleted now.
+    /// Scans the PGs stored here (`held`, each with the cluster generation of its newest configuration). Returns those
+    /// whose configuration rows should be deleted now.
     pub(super) fn look(
         &mut self,
         now: MonotonicTime,
@@ -108,7 +109,7 @@ impl Departed {
     ) -> Vec<PgId> {
         let own = self.own;
         let trusted = self.trusts(map);
-        // A copy that has its place again stays as it is, unless it is half gone.
+        // A replica whose PG is placed here again is kept, unless it is already partially deleted.
         self.stages.retain(|pg, stage| {
             let given = map.pgs.get(pg).is_none_or(|config| belongs(own, config));
             *stage == Stage::Dropping || !given && trusted && held.contains_key(pg)
@@ -135,29 +136,30 @@ impl Departed {
         due
     }
 
-    /// The group is given to this device again, before anything of its copy is gone.
+    /// Cancels the removal of a replica whose PG is placed here again, unless the deletion of its data has begun.
     pub(super) fn given(&mut self, pg: PgId) {
         if !self.withholds(pg) {
             self.stages.remove(&pg);
         }
     }
 
-    /// Data without a row, found when the groups doubled.
+    /// Schedules the deletion of data without a configuration row that was found during a PG split.
     pub(super) fn is_rest(&mut self, pg: PgId) {
         self.stages.insert(pg, Stage::Dropping);
     }
 
-    /// Groups with a copy that has lost its place.
+    /// Returns the PGs that have a stale replica here.
     pub(super) fn groups(&self) -> impl Iterator<Item = PgId> {
         self.stages.keys().copied()
     }
 
-    /// Not yet: its core still acts in an earlier configuration.
+    /// Restarts the grace period, because the PG's replication core still acts in an earlier configuration.
     fn postpone(&mut self, pg: PgId, now: MonotonicTime) {
         self.stages.insert(pg, Stage::Away { since: now });
     }
 
-    /// The row is gone from the disk. Whether the data goes next: else the group was given back meanwhile.
+    /// Records that the row is durably deleted. Returns `true` if the data goes next, `false` if the PG returned
+    /// meanwhile.
     fn forgotten(&mut self, pg: PgId) -> bool {
         match self.stages.get_mut(&pg) {
             Some(stage @ Stage::Forgetting) => {
@@ -168,15 +170,16 @@ impl Departed {
         }
     }
 
-    /// A group of whose data some may go now.
+    /// Returns a PG whose data may be deleted now.
     fn next(&self, map: &ClusterMap) -> Option<PgId> {
-        // A member of an in-sync set is never destroyed, whatever the rows say: it is out of service, and taken out.
+        // Never destroy a replica that the map lists as in sync, even without a row. It does not serve, and will be
+        // removed from the set.
         let in_sync = |pg: &PgId| map.pgs.get(pg).is_some_and(|config| config.member(self.own).is_some());
         let mut dropping = self.stages.iter().filter(|(_, stage)| **stage == Stage::Dropping).map(|(pg, _)| *pg);
         if self.trusts(map) { dropping.find(|pg| !in_sync(pg)) } else { None }
     }
 
-    /// Nothing is left of it.
+    /// Records that the replica is completely deleted.
     fn dropped(&mut self, pg: PgId) {
         self.stages.remove(&pg);
     }
@@ -190,17 +193,17 @@ fn belongs(own: DeviceId, config: &PgConfig) -> bool {
     config.replicas.contains(&own) || config.member(own).is_some()
 }
 
-/// Groups of which the store has something, by what is on disk: data and rows.
+/// Returns the PGs that have data on disk but no configuration row, that is, partially deleted replicas.
 pub(super) fn rests(data: impl Iterator<Item = PgId>, rows: impl Iterator<Item = PgId>) -> Vec<PgId> {
     let rows: BTreeSet<PgId> = rows.collect();
     data.filter(|pg| !rows.contains(pg)).collect()
 }
 
 impl Worker {
-    /// Looks for copies that have lost their place, and begins to forget those whose grace is over.
+    /// Scans for stale replicas and starts deleting the configuration rows of those whose grace period is over.
     pub(super) fn look_for_departed(&mut self, now: MonotonicTime) {
         let rows: HashMap<PgId, ClusterGeneration> = self.memory.rows().collect();
-        // A row without data goes as well; data without a row is on its way out already.
+        // A row without data is deleted too; data without a row is already being deleted.
         let held = rows.into_iter().collect::<BTreeMap<_, _>>();
         let stats = self.store.stats();
         let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::geometry::CHUNK_SIZE)) as u32;
@@ -208,7 +211,7 @@ impl Worker {
         let map = std::sync::Arc::clone(&self.map);
         for pg in self.departed.look(now, &map, &held, need) {
             let epoch = map.pgs.get(&pg).map(|config| config.epoch);
-            // What is made durable first may be on its way still (S19); then the core has not left its role yet.
+            // The new configuration may not be durable yet (S19), in which case the core still has its old role.
             let left = self.slots.get(&pg).is_none_or(|slot| {
                 let status = slot.core.status();
                 Some(status.epoch) == epoch && matches!(status.role, RoleName::Joiner | RoleName::Outside)
@@ -220,17 +223,17 @@ impl Worker {
             tracing::info!(%pg, device = %self.own.device, "the group belongs to other devices now; its copy here goes");
             self.memory.forget(pg);
             let forgotten = self.forgotten.clone();
-            // Nobody receives it when the loop has ended.
+            // The receiver is gone if the event loop has ended.
             self.store.forget_config(pg, Box::new(move |result| drop(forgotten.send((pg, result)))));
         }
     }
 
-    /// The row of a departed copy is gone, or the database is.
+    /// Handles the result of deleting a stale replica's configuration row. An error means that the database has failed.
     pub(super) fn on_forgotten(&mut self, (pg, result): (PgId, Result<(), MetaError>)) {
         match result {
             Ok(()) => {
                 if self.departed.forgotten(pg) {
-                    // A core that is made later begins with nothing.
+                    // A replication core created later must start empty.
                     self.recovered.remove(&pg);
                 }
             }
@@ -238,7 +241,8 @@ impl Worker {
         }
     }
 
-    /// Frees some space of a departed copy. The caller has seen that nothing waits for the journal.
+    /// Deletes one batch of a stale replica's chunks. The caller has checked that no change is waiting for journal
+    /// space.
     pub(super) fn drop_departed(&mut self) {
         let Some(pg) = self.departed.next(&self.map) else { return };
         match self.store.drop_some(pg, PURGE_BATCH) {
@@ -248,7 +252,7 @@ impl Worker {
                 self.recovered.remove(&pg);
                 self.departed.dropped(pg);
                 self.events.push_back((pg, Event::Emptied));
-                // What was withheld.
+                // Apply the configuration that was withheld during the deletion.
                 if let Some(config) = self.map.pgs.get(&pg).cloned() {
                     self.configure_if_concerned(pg, &config);
                     self.remember(None);
@@ -303,7 +307,7 @@ mod tests {
         BTreeMap::from([(group(), ClusterGeneration(generation))])
     }
 
-    /// Whether a copy goes after `seconds` of this map.
+    /// Returns whether the replica is removed after this map has been current for `seconds`.
     fn goes(map: &ClusterMap, generation: u64, seconds: u64, need: Need) -> bool {
         let mut departed = departed();
         departed.look(at(0), map, &held(generation), need);
@@ -337,7 +341,7 @@ mod tests {
         assert!(!goes(&map(1 << 41, 2, &[2, 3], &[2, 3]), 1, 3_600, Need::Soon), "it is of before a restore");
         let need = [500, 351, 349, 100, 63, 61].map(|free| Need::of(1_000, free, 100));
         assert_eq!(need, [Need::None, Need::None, Need::Soon, Need::Soon, Need::Soon, Need::Now]);
-        // Clients find no room, and a pool is told of as filling up, only below that.
+        // Clients run out of space, and the pool raises a capacity warning, only with less free space than this.
         assert_eq!(Need::of(1_000, 100 + 900 / 5, 100), Need::Soon);
     }
 
@@ -401,7 +405,7 @@ mod tests {
 
     const CONFIG: StoreConfig = StoreConfig::new(testing::CLUSTER, pflex_proto::ids::SdsId(1));
 
-    /// A disk with three chunks of the group, and its row unless the copy is half gone.
+    /// Returns a disk with three chunks of the PG and, if `row` is set, its configuration row.
     async fn disk_with_a_copy(row: bool) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
         let (device, meta) = testing::disk();
         let (mut store, _) = Store::open(Arc::clone(&device) as Arc<_>, Arc::clone(&meta) as Arc<_>, CONFIG).unwrap();
@@ -435,7 +439,7 @@ mod tests {
         (device, meta)
     }
 
-    /// Until the device uses so many chunks.
+    /// Waits until the device uses exactly `chunks` chunks.
     async fn until_used(device: &DeviceHandle, chunks: u64) {
         let used = || device.counters.used_bytes.load(Ordering::Relaxed) >> 20;
         let reached = async {

@@ -1,4 +1,5 @@
-//! Carries out what the replication cores decide: on the store, on links, towards clients and the MDM.
+//! Executes the effects of the replication cores: store operations, messages to peers, client replies and MDM
+//! proposals.
 
 use std::sync::atomic::Ordering;
 
@@ -28,28 +29,28 @@ use crate::{
     store::{self, BlockRange, Lane, ReadData, ReadError},
 };
 
-/// Payloads up to this size are copied out of the receive buffer: keeping 4 KiB of it would keep all 128 KiB.
+/// Payloads up to this size are copied out of the receive buffer, because a 4 KiB slice would pin all 128 KiB of it.
 const COPY_LIMIT: usize = 32 << 10;
 
-/// A payload that may stay for long without holding on to much more memory than its own.
+/// Returns a payload that can be kept for a long time without pinning a much larger buffer.
 pub(super) fn copied_if_small(payload: &Bytes) -> Bytes {
     if payload.len() <= COPY_LIMIT { Bytes::copy_from_slice(payload) } else { payload.clone() }
 }
 
-/// What had to wait for the disk.
+/// The completion of an asynchronous disk read.
 #[derive(Debug)]
 pub(super) enum Fetched {
     /// A store read.
     Data { pg: PgId, purpose: Purpose, result: Result<ReadData, ReadError> },
-    /// The search for blocks that cannot be read.
+    /// A finished read whose result is ready as an event for the replication core.
     Found { pg: PgId, found: Event<Payload> },
-    /// A layer of a place has been looked at.
+    /// One layer of a chunk stack has been searched for unreadable blocks.
     Searched(Box<Search>),
-    /// Some block of a chunk cannot be read, so each is to be read by itself.
+    /// A scrub's read of a whole chunk failed, so each block must be read separately.
     Unsound { pg: PgId, round: Round, chunk: ChunkId },
 }
 
-/// Why a change is not made.
+/// The reason why the store did not accept a change.
 struct Failed {
     no_space: bool,
     error: Box<dyn std::error::Error>,
@@ -262,12 +263,12 @@ impl Worker {
             Effect::Propose(proposal) => {
                 tracing::info!(pg = %pg, epoch = %proposal.expected_epoch, reason = ?proposal.reason, "proposing a configuration");
                 let (reports, device) = (self.reports.clone(), self.own.device);
-                // Never dropped: a proposal that got lost would leave its group waiting for ever.
+                // Wait for queue space instead of dropping: a lost proposal would block its PG forever.
                 tokio::task::spawn_local(async move {
                     drop(reports.send(Report::Propose { device, proposal }).await);
                 });
             }
-            // The map's watch brings it; nothing else can.
+            // Configurations arrive only through the map watch, so there is nothing to fetch.
             Effect::FetchConfig { pg, at_least } => {
                 tracing::debug!(%pg, epoch = %at_least, "waiting for a configuration")
             }
@@ -275,7 +276,8 @@ impl Worker {
         }
     }
 
-    /// For a client's write the spare space stays spare here too; a copy being filled may use it.
+    /// Returns how many spare units a reservation must leave free. Client writes respect the spare space; a resyncing
+    /// replica may use all of it.
     fn kept_from(&self, pg: PgId, spare: bool) -> usize {
         let role = self.slots.get(&pg).map(|slot| slot.core.status().role);
         let joins = matches!(role, Some(replication::RoleName::Joiner));
@@ -293,7 +295,8 @@ impl Worker {
         self.slots.get(&pg).and_then(|slot| slot.core.config()).map(|config| config.volatility).unwrap_or_default()
     }
 
-    /// A change that the store need not make is durable with the one before it, which may be so already.
+    /// Reports tickets that are already durable. A no-op change is durable with its predecessor, which may have
+    /// completed already.
     fn report_durable(&mut self, pg: PgId) {
         let reached = self.slots.get_mut(&pg).and_then(|slot| slot.durable(slot.durable));
         self.events.extend(reached.map(|through| (pg, Event::Durable { through })));
@@ -322,8 +325,8 @@ impl Worker {
             Ok(asked) => {
                 slot.last_asked = asked;
                 slot.tickets.push_back((asked, ticket));
-                // S14. A change that waits for journal space is not held: so whoever writes faster than the disk waits, and
-                // what is held and not durable is never more than the journal takes.
+                // S14: a change that waits for journal space does not count as held in memory. This throttles clients
+                // that write faster than the disk, and bounds held but non-durable data by the journal's size.
                 if slot.core.is_writeback() && !self.store.is_waiting(pg) {
                     self.events.push_back((pg, Event::Held { through: ticket }));
                 }
@@ -331,27 +334,28 @@ impl Worker {
             Err(Failed { no_space, error }) => {
                 tracing::error!(%pg, device = %self.own.device, error = error.as_ref(), "a copy cannot apply an ordered change and leaves");
                 slot.failed = true;
-                // Before whatever else it is to hear: nothing is read for a core that does not know yet.
+                // Deliver this before any queued event, so that the core serves no read without knowing of the failure.
                 self.events.push_front((pg, Event::StoreFailed { ticket, no_space }));
             }
         }
     }
 
-    /// Reads from the store: what is in memory or in the page cache at once, else when the disk has answered.
+    /// Completes a store read: immediately if the data is in memory or the page cache, otherwise when the disk answers.
     fn fetch(&mut self, pg: PgId, mut read: store::Read, purpose: Purpose) {
         match (&mut read).now_or_never() {
             Some(result) => self.on_fetched(Fetched::Data { pg, purpose, result }),
             None => {
                 let fetched = self.fetched.clone();
                 tokio::task::spawn_local(async move {
-                    // Nobody receives it when the loop has ended.
+                    // The receiver is gone if the event loop has ended.
                     drop(fetched.send(Fetched::Data { pg, purpose, result: read.await }));
                 });
             }
         }
     }
 
-    /// Reads each block by itself: a read of many fails as a whole.
+    /// Finds the unreadable blocks of an extent by reading each separately, because a multi-block read fails as a
+    /// whole.
     fn find_unreadable(&mut self, pg: PgId, round: Round, chunk: ChunkId, extent: Extent) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
         let blocks = BlockRange::from_bytes(extent.offset, extent.length).map(BlockRange::blocks).unwrap_or_default();
@@ -367,13 +371,13 @@ impl Worker {
             }
             let blocks = blocks.into_iter().map(LayerBlock::of_base).collect();
             let found = Event::UnreadableFound { round, chunk, version, blocks };
-            // Nobody receives it when the loop has ended.
+            // The receiver is gone if the event loop has ended.
             drop(fetched.send(Fetched::Found { pg, found }));
         });
     }
 
-    /// S13: only at the version the bytes are of, and only the bytes that were lost: the checksums of those are still
-    /// here. Anything else changes nothing; the copy is as good as before.
+    /// Rewrites an unreadable block with data from another replica (S13). The chunk's version and the block's stored
+    /// checksum must match the data; otherwise the replica is left unchanged.
     fn repair(
         &mut self,
         pg: PgId,
@@ -400,7 +404,7 @@ impl Worker {
                 repaired = u64::from(extent.length / BLOCK_SIZE);
                 Ok(asked)
             }
-            // Its volume is being deleted.
+            // The chunk's volume is being deleted.
             Err(store::ApplyError::WrongState { .. }) => Ok(last),
             Err(error) => Err(error),
         });
@@ -438,8 +442,8 @@ impl Worker {
                 Event::BlocksRead { round, chunk, of, extent, version, data }
             }
             Purpose::Difference { round, chunk, version, range, theirs } => {
-                // A chunk that was changed since the read was asked for is compared again by the core's own order:
-                // what it forwards after this read comes after it on the other side too.
+                // The chunk may have changed since the read was issued. The core's ordering covers that: a write
+                // forwarded after this read also arrives after it at the other replica.
                 let runs = data.map(|read| difference(&read, range.first(), &theirs));
                 let image = runs.map(|runs| ChunkImage { version, tree: None, runs, more: false });
                 Event::DifferenceRead { round, chunk, image }
@@ -455,7 +459,7 @@ mod tests {
 
     use super::*;
 
-    /// One chunk, whole, whose block 5 the disk has damaged.
+    /// Uses one fully written chunk whose block 5 is corrupt on disk.
     #[tokio::test]
     async fn what_cannot_be_read_is_found_and_put_back_with_its_own_bytes_alone() {
         use crate::{store::Geometry, worker::testing};

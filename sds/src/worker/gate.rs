@@ -1,8 +1,9 @@
-//! The way of an admitted read or write to its core, and the queue in which it waits if [`super::heads`] says so.
+//! Routes an admitted read or write to its replication core, or queues it at the snapshot gate if [`super::heads`] says
+//! so.
 //!
-//! A request waits after admission, because the sequences of a session must rise, and before its layer and its space are
-//! decided. It is pending like any other, so a newer session or a revocation discards it (S9, S20), and its token is
-//! checked again when it goes on.
+//! A request is queued after admission, because a session's sequence numbers must increase, and before its layer and
+//! space reservation are decided. A queued request is pending like any other, so a newer session or a revocation
+//! discards it (S9, S20). Its token is checked again when it is released.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,15 +20,15 @@ use crate::{
     store::BlockRange,
 };
 
-/// Memory for requests that wait: what a fast device takes in during the longest pause of a snapshot.
+/// Memory limit for queued requests: what a fast device receives during the longest snapshot pause.
 const MAX_BYTES: usize = 64 << 20;
-/// What a request takes beside its data.
+/// Memory charged for each request in addition to its data.
 const OVERHEAD_BYTES: usize = 1 << 10;
-/// Writes up to this length may use half of the space that is kept spare, in volumes that have data. To delete a file on a full
-/// pool, a file system writes its journal, some of it to places that it never used.
+/// Writes up to this length, to volumes that already have data, may use half of the spare space. To delete a file on a
+/// full pool, a file system must write its journal, partly to blocks that it has never used.
 const SMALL_WRITE: u32 = 256 << 10;
 
-/// A request whose head is not decided yet.
+/// An admitted request whose head layer is not decided yet.
 #[derive(Debug)]
 pub(super) struct Admitted {
     pub(super) io: IoHeader,
@@ -35,7 +36,7 @@ pub(super) struct Admitted {
     pub(super) write: Option<ClientWrite<Payload>>,
 }
 
-/// The requests that wait, oldest first.
+/// The queue of requests held at the snapshot gate, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
     waiting: BTreeMap<RequestId, Admitted>,
@@ -58,12 +59,12 @@ impl Gate {
         self.waiting.contains_key(&request)
     }
 
-    /// Whether the request was here.
+    /// Removes a request from the queue. Returns whether it was queued.
     pub(super) fn take_out(&mut self, request: RequestId) -> bool {
         self.waiting.remove(&request).inspect(|admitted| self.bytes -= admitted.bytes()).is_some()
     }
 
-    /// Whether there was room for it.
+    /// Queues a request. Returns `false` if the queue is full.
     fn hold(&mut self, request: RequestId, admitted: Admitted) -> bool {
         let fits = self.bytes + admitted.bytes() <= MAX_BYTES;
         if fits {
@@ -75,7 +76,7 @@ impl Gate {
 }
 
 impl Worker {
-    /// Hands a pending request to its core, or lets it wait.
+    /// Passes a pending request to its replication core, or queues it at the gate.
     pub(super) fn submit(&mut self, request: RequestId, admitted: Admitted) {
         let (io, writes) = (admitted.io, admitted.write.is_some());
         let Some(head) = self.head_for(&io, writes).filter(|_| !writes || self.moves.admits_write(&io)) else {
@@ -84,7 +85,7 @@ impl Worker {
             }
             return;
         };
-        // L8: the cores know places, whatever layer the request names.
+        // L8: replication cores address chunk stacks (layer 0), whatever layer the request names.
         let chunk = ChunkId { layer: LayerId(0), ..io.chunk };
         match admitted.write {
             Some(write) => {
@@ -97,12 +98,12 @@ impl Worker {
         }
     }
 
-    /// What an admitted request writes and sees; none: it has to wait.
+    /// Returns the layer that a request writes and the view that it reads; `None` if the request must wait.
     pub(super) fn head_for(&mut self, io: &IoHeader, writes: bool) -> Option<Head> {
         if self.map.trees.contains_key(&io.chunk.vtree) { self.heads.pass(io, writes) } else { Some(Head::default()) }
     }
 
-    /// Sees to the space of a write whose head is decided, and hands it to its core.
+    /// Reserves space for a write whose head layer is decided, and passes the write to its replication core.
     pub(super) fn submit_write(&mut self, pg: PgId, mut write: ClientWrite<Payload>) {
         let (request, place, layer) = (write.request, write.chunk, write.head.layer);
         let serves = self.slots.get(&pg).is_some_and(|slot| slot.core.is_serving());
@@ -110,8 +111,8 @@ impl Worker {
         let needs_space = serves && matches!(write.kind, WriteKind::Data(_));
         write.creates_chunk = needs_space && !self.store.has_room(ChunkId { layer, ..place }, range);
         write.spare = write.spare && write.creates_chunk && self.store.has_chunk_of(place.vtree);
-        // S4: a unit here is set aside before the core orders anything. The core does that at the other copies, and for
-        // the blocks of higher layers at all of them (L14).
+        // S4: reserve a local unit before the core orders the write. The core itself reserves on the other replicas
+        // and, for blocks of layers above 0, on all replicas (L14).
         if write.creates_chunk && layer == LayerId(0) {
             if !self.store.reserve(pg, place, self.kept_from_clients(write.spare)) {
                 let spare = self.spare_units();
@@ -124,7 +125,7 @@ impl Worker {
         self.ask(pg, request, Event::Write(write));
     }
 
-    /// Lets the requests go on that need not wait any more.
+    /// Resubmits all queued requests; those that must still wait are queued again.
     pub(super) fn release_gate(&mut self) {
         for (request, admitted) in std::mem::take(&mut self.gate).waiting {
             let intent = if admitted.write.is_some() { Intent::Write } else { Intent::Read };
@@ -135,13 +136,13 @@ impl Worker {
                 Ok(()) => self.submit(request, admitted),
                 Err(Refused { code, why, .. }) => self.turn_away(request, code, why),
             }
-            // Whether the next write has room depends on what this one did.
+            // Whether the next write needs a reservation depends on what this one allocated.
             self.decide();
         }
     }
 
-    /// L6: writes of these volumes that their cores have not ordered yet name a layer that is closed now. They are refused,
-    /// and their clients send them again.
+    /// Recalls the unordered writes of these volumes, because their layer has just been closed (L6). The writes are
+    /// refused and the clients resend them.
     pub(super) fn call_back(&mut self, volumes: &BTreeSet<VolumeId>) {
         #[cfg(test)]
         if self.tap.as_ref().is_some_and(|tap| tap.calls_nothing_back) {

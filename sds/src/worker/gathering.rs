@@ -1,14 +1,15 @@
-//! How long a journal group waits for further changes.
+//! Group commit: how long a journal batch waits for further changes.
 //!
-//! A flush costs as much for one change as for twenty. So under load a group first takes what waits in the sockets, and what other
-//! threads on this processor are about to send. No timer is involved: on an idle machine the wait is a few system calls.
+//! A flush costs as much for one change as for twenty. Under load a batch therefore first collects the requests waiting
+//! in the sockets, and those that other threads on this CPU are about to send. There is no timer: on an idle machine
+//! the wait is a few system calls.
 
 use pflex_common::busy_poll::Yields;
 
-/// Turns of the loop that a group waits at most, so that a flood of reads cannot hold it.
+/// Maximum number of loop iterations that a batch waits, so that a flood of reads cannot delay it indefinitely.
 const MAX_TURNS: u8 = 8;
 
-/// See the module.
+/// The state of a journal batch's wait for further changes.
 #[derive(Default)]
 pub(super) struct Gathering {
     turns: u8,
@@ -16,14 +17,14 @@ pub(super) struct Gathering {
 }
 
 impl Gathering {
-    /// Counts a turn of the loop; returns whether the group has waited for too many.
+    /// Counts a loop iteration. Returns whether the batch has waited for too many.
     pub(super) const fn is_overdue(&mut self, group_waits: bool) -> bool {
         let is_overdue = group_waits && self.turns == MAX_TURNS;
         self.turns = if group_waits && !is_overdue { self.turns + 1 } else { 0 };
         is_overdue
     }
 
-    /// Returns when the connections' tasks have read what there is. The runtime polls the sockets at each of its yields.
+    /// Yields until the connection tasks have read the available data. The runtime polls the sockets at each yield.
     pub(super) async fn read_sockets(&mut self) {
         tokio::task::yield_now().await;
         self.yields.give_way();

@@ -1,4 +1,4 @@
-//! What the rest of the process sees of a data thread.
+//! The handle and the counters through which the rest of the process uses a data thread.
 
 use std::{
     sync::{
@@ -22,16 +22,17 @@ use super::{
 };
 use crate::device::Meter;
 
-/// Commands that may wait for a data thread. Maps and stamps come a few times a second, connections in bursts when a
-/// server returns.
+/// Capacity of a data thread's command queue. Maps and log time updates arrive a few times a second, connections in
+/// bursts when a server returns.
 pub(super) const MAX_COMMANDS: usize = 1024;
 
-/// A disk that works answers within this; after it the leader is told that something waits.
+/// A healthy disk completes an operation within this time; a slower operation is reported to the MDM leader as waiting
+/// IO.
 const DISK_WAITS: Duration = Duration::from_secs(1);
-/// One that lets an operation wait this long while others go past it is out of service.
+/// A device is taken out of service if one operation takes this long, even while others complete.
 const DISK_HANGS: Duration = Duration::from_secs(15);
 
-/// Counters that the data thread writes and anyone reads.
+/// Counters that the data thread writes and any thread may read.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceCounters {
     pub(crate) reads: AtomicU64,
@@ -39,84 +40,85 @@ pub(crate) struct DeviceCounters {
     pub(crate) writes: AtomicU64,
     pub(crate) written_bytes: AtomicU64,
     pub(crate) completed: AtomicU64,
-    /// Requests refused for their token's sake.
+    /// Requests refused because of their token.
     pub(crate) bad_tokens: AtomicU64,
     pub(crate) waiting: AtomicBool,
-    /// Why the store does not work any more; never again empty.
+    /// Why the store failed. Never cleared once set.
     pub(crate) poison: OnceLock<String>,
-    /// Groups of which the only copy in sync is here, and could not apply a write (S4).
+    /// PGs whose only in-sync replica is here and could not apply a write (S4).
     pub(crate) stuck_groups: AtomicU32,
-    /// No room for another chunk.
+    /// There is no space for another chunk.
     pub(crate) full: AtomicBool,
-    /// What the device is on has no space left.
+    /// The file system that holds the device is out of space.
     pub(crate) starved: AtomicBool,
-    /// The chunks are sorted into more placement groups than the newest map has, of which nothing is followed (S19, S25).
+    /// The store is split into more PGs than the newest map has, so that map's configurations are ignored (S19, S25).
     pub(crate) ahead_of_map: AtomicBool,
-    /// Why a copy that this device should fill stays incomplete. Written when it changes, at most once in a tick.
+    /// Why a resync from this device cannot complete. Updated on change, at most once per tick.
     join_trouble: Mutex<Option<String>>,
-    /// Copies that this device should fill, and the devices that have no room for them. Written as that.
+    /// Resyncs from this device that are blocked by lack of space, as (PG, target device). Updated once per tick.
     no_room: Mutex<Vec<(PgId, DeviceId)>>,
-    /// Turns of the loop: it stands still only if the thread hangs.
+    /// Event loop iterations. Stops advancing only if the thread hangs.
     pub(crate) turns: AtomicU64,
-    /// For how long it has not turned; 0 unless that is too long. Written by the watchdog, not by the thread.
+    /// How long the event loop has been stuck, or 0 while below the hang threshold. Written by the watchdog.
     pub(crate) hung_ms: AtomicU64,
     pub(crate) capacity_bytes: AtomicU64,
     pub(crate) used_bytes: AtomicU64,
-    /// For data of clients in new places, without the spare: what there is in all, and what is left.
+    /// Total and free space available for new client data, excluding the spare space.
     pub(crate) room_bytes: AtomicU64,
     pub(crate) free_bytes: AtomicU64,
     pub(crate) journal_bytes: AtomicU64,
     pub(crate) journal_used_bytes: AtomicU64,
     /// Checkpoints completed since the device was opened.
     pub(crate) checkpoints: AtomicU64,
-    /// Chunks and groups that the next checkpoints have to persist.
+    /// Chunks and PGs that the next checkpoints have to persist.
     pub(crate) checkpoint_backlog: AtomicU64,
     /// Changes that are not durable yet.
     pub(crate) journal_pending: AtomicU64,
     /// Changes that wait for a checkpoint to free space in the journal.
     pub(crate) journal_blocked: AtomicU64,
-    /// Journal groups that are durable, in all lives since the device was empty (S26).
+    /// Journal batches made durable, summed over all incarnations since the device was empty (S26).
     pub(crate) durable_groups: AtomicU64,
     pub(crate) pgs_primary: AtomicU32,
     pub(crate) pgs_backup: AtomicU32,
     pub(crate) pgs_joining: AtomicU32,
-    /// Of the copies this device fills as primary: the chunks still to be compared, whole.
+    /// Estimated bytes that this device, as primary, still has to resync.
     pub(crate) resync_left_bytes: AtomicU64,
-    /// To such copies, since the process started.
+    /// Bytes sent to resyncing replicas since the device was opened.
     pub(crate) resync_sent_bytes: AtomicU64,
-    /// Blocks that could not be read here and were put back from another copy (S13).
+    /// Unreadable blocks that were repaired from another replica (S13).
     pub(crate) repaired_blocks: AtomicU64,
-    /// Blocks that could not be read here and that no other copy had, each time one was asked for.
+    /// Unreadable blocks that no other replica could supply, counted on every attempt.
     pub(crate) unreadable_blocks: AtomicU64,
-    /// The pass of the scrub that this device is at, and whether it has done its part of it.
+    /// The current scrub pass, and whether this device has finished its part of it.
     pub(crate) scrub_pass: AtomicU64,
     pub(crate) scrub_done: AtomicBool,
-    /// Of that pass: chunks looked at, and those left in the group that is being looked at and the groups to come.
+    /// Chunks checked in the current pass, and chunks left in the PG being scrubbed, including retries.
     pub(crate) scrubbed_chunks: AtomicU64,
     pub(crate) scrub_left_chunks: AtomicU64,
-    /// Blocks that a scrub found unreadable on some copy, since the process started.
+    /// Blocks that a scrub found unreadable on any replica, since the device was opened.
     pub(crate) scrub_bad_blocks: AtomicU64,
-    /// Copies that a scrub found to differ from the one of this primary, since the process started: I4 was broken.
+    /// Replicas that a scrub found to differ from this primary (a violation of I4), since the device was opened.
     pub(crate) scrub_mismatches: AtomicU64,
-    /// Both of the present pass alone.
+    /// The same two counts for the current pass only.
     pub(crate) scrub_pass_bad_blocks: AtomicU64,
     pub(crate) scrub_pass_mismatches: AtomicU64,
-    /// Chunks of groups that this device leads of which something is known to be unreadable on every copy.
+    /// Chunks, in PGs whose primary is here, with a block known to be unreadable on every replica.
     pub(crate) unreadable_chunks: AtomicU64,
-    /// Map changes up to here are in force and older admissions have drained (S20).
+    /// The map revision up to which changes are in force and requests admitted earlier have drained (S20).
     pub(crate) confirmed: AtomicU64,
-    /// The newest map whose trees and configurations are on disk and with the cores (L2).
+    /// The newest map revision whose trees and configurations are durable and known to the replication cores (L2).
     pub(crate) in_force: watch::Sender<Revision>,
-    /// For the leader, both without the device's id: how far trees and moves are here, and what volumes take.
+    /// Reports for the MDM leader, with the device id left unset: progress of trees and volume moves, and space usage
+    /// per volume.
     pub(crate) layers: watch::Sender<DeviceLayers>,
     pub(crate) census: watch::Sender<DeviceCensus>,
-    /// Tokens are verified with every generation of the secret up to this one; 0: with none yet.
+    /// The newest generation of the token secret that this thread verifies with; 0 if it has none yet.
     pub(crate) newest_key: AtomicU32,
-    /// Clients' reads that were answered with data: from admission to answer.
+    /// Latency of successful client reads, from admission to reply.
     pub(crate) read_latency: Histogram,
-    /// Clients' writes that were acknowledged.
+    /// Latency of acknowledged client writes.
     pub(crate) write_latency: Histogram,
-    /// Its disk's operations.
+    /// Timing of the disk's operations.
     pub(crate) meter: Arc<Meter>,
     rates: Mutex<Rates>,
 }
@@ -126,29 +128,30 @@ impl DeviceCounters {
         Self { meter, ..Self::default() }
     }
 
-    /// Something waits: a client's request, or the disk for longer than a working one takes.
+    /// Returns whether IO is waiting: a client request is pending, or a disk operation is overdue.
     pub(crate) fn waits(&self, now: MonotonicTime) -> bool {
         self.waiting.load(Ordering::Relaxed) || self.meter.oldest(now).is_some_and(|age| age > DISK_WAITS)
     }
 
-    /// Whatever was completed: with something that waits and nothing completed, a device makes no progress.
+    /// Returns a count of completed requests and disk operations. If it stands still while IO waits, the device is
+    /// stalled.
     pub(crate) fn progress(&self) -> u64 {
         self.completed.load(Ordering::Relaxed).wrapping_add(self.meter.completed().0)
     }
 
-    /// Written and read by the process's own runtime, not by the data thread.
+    /// Locks the rate samples. Only the daemon's runtime uses them, never the data thread.
     fn rates(&self) -> MutexGuard<'_, Rates> {
         self.rates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Said each second, for [`Self::rates_now`].
+    /// Samples the counters for [`Self::rates_now`]. Called once a second.
     pub(crate) fn look_at_rates(&self) {
         let of = [&self.reads, &self.read_bytes, &self.writes, &self.written_bytes, &self.resync_sent_bytes];
         let counts = of.map(|counter| counter.load(Ordering::Relaxed));
         self.rates().add(Look { at: MonotonicTime::now(), counts });
     }
 
-    /// Of the last ten seconds.
+    /// Returns the IO rates over the last ten seconds.
     pub(crate) fn rates_now(&self) -> DeviceRates {
         self.rates().get()
     }
@@ -171,13 +174,13 @@ impl DeviceCounters {
         *self.no_room.lock().unwrap_or_else(PoisonError::into_inner) = copies;
     }
 
-    /// Copies that this device should fill, and the devices that have no room for them.
+    /// Returns the resyncs from this device that are blocked by lack of space, as (PG, target device).
     pub(crate) fn no_room(&self) -> Vec<(PgId, DeviceId)> {
         self.no_room.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What keeps a device that works from doing its part, for a person: it follows no map, or a copy that it should fill stays
-    /// incomplete; none while all goes well.
+    /// Returns a message for the operator if a healthy device cannot do its job, for example because it ignores the map
+    /// or cannot complete a resync.
     pub(crate) fn trouble(&self) -> Option<String> {
         if self.ahead_of_map.load(Ordering::Relaxed) {
             let why = "its chunks are sorted into more placement groups than its pool has by the newest map, so it follows nothing \
@@ -188,12 +191,12 @@ impl DeviceCounters {
         self.join_trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How many groups nobody serves before this device is opened anew; none while there are none.
+    /// Returns the number of PGs that are unavailable until this device is reopened; `None` if there are none.
     pub(crate) fn stuck(&self) -> Option<u32> {
         Some(self.stuck_groups.load(Ordering::Relaxed)).filter(|groups| *groups > 0)
     }
 
-    /// Why the device is out of service; none while it works.
+    /// Returns why the device is out of service; `None` if it is healthy.
     pub(crate) fn sick(&self, now: MonotonicTime) -> Option<String> {
         match self.hung_ms.load(Ordering::Relaxed) {
             0 => self.poison.get().cloned().or_else(|| {
@@ -205,25 +208,26 @@ impl DeviceCounters {
     }
 }
 
-/// A data thread.
+/// A handle to a data thread.
 #[derive(Clone, Debug)]
 pub(crate) struct DeviceHandle {
     pub(crate) own: Member,
     pub(crate) counters: Arc<DeviceCounters>,
     pub(super) commands: mpsc::Sender<Command>,
-    /// Until it is joined.
+    /// `None` once the thread has been joined.
     pub(super) thread: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
 
 impl DeviceHandle {
-    /// Hands a command over; waits while too many are before it. A thread that has ended takes none.
+    /// Sends a command, waiting while the queue is full. The command is dropped if the thread has ended.
     pub(crate) async fn send(&self, command: Command) {
         if self.commands.send(command).await.is_err() {
             tracing::debug!(device = %self.own.device, "the data thread has ended");
         }
     }
 
-    /// Hands a command over if there is room; a thread that hangs must not hold up those who serve other devices.
+    /// Sends a command without waiting, so that a hung thread cannot block work for other devices. Returns whether it
+    /// was queued.
     pub(crate) fn offer(&self, command: Command) -> bool {
         let offered = self.commands.try_send(command);
         if offered.is_err() {
@@ -236,15 +240,15 @@ impl DeviceHandle {
     pub(crate) async fn stop(&self) {
         let (done, ended) = oneshot::channel();
         self.send(Command::Stop(done)).await;
-        // An error means that it had ended already.
+        // An error means that the thread had already ended.
         drop(ended.await);
     }
 
-    /// Waits until a thread that was stopped has let go of its device and database.
+    /// Waits until a stopped thread has released its device and database.
     pub(crate) async fn join(&self) {
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
-            // A thread that panicked has ended the process.
+            // Ignore the result: a panic in the thread aborts the process.
             drop(tokio::task::spawn_blocking(move || thread.join()).await);
         }
     }
@@ -288,7 +292,7 @@ mod stuck_tests {
         worker::{testing, worker::Worker},
     };
 
-    /// The only copy in sync, on a disk that fails a write.
+    /// Uses a single in-sync replica on a disk that fails a write.
     #[tokio::test]
     async fn a_group_whose_only_copy_cannot_apply_a_write_is_stuck() {
         let (device, meta) = testing::disk();
@@ -341,7 +345,7 @@ mod stuck_tests {
         worker.publish();
         assert!(worker.slots[&pg].core.status().failed);
         assert_eq!(counters.stuck(), Some(1));
-        // As soon as another copy is in sync the group is served without this one.
+        // Once another replica is in sync, the PG is served without this one.
         let other = Member { device: DeviceId(2), ..own };
         let next = CoreConfig { epoch: Epoch(2), primary: Some(other.device), ..config(&[other]) };
         worker.events.push_back((pg, Event::Config { config: next, joiners: Vec::new() }));

@@ -1,12 +1,12 @@
-//! Which layer each volume writes on this device, and which of its requests must wait. Pure: the map in force, the
-//! leader's orders and the time come in.
+//! Decides which layer each volume writes on this device (its head), and which of its requests must wait. Pure: the
+//! inputs are the map in force, the MDM leader's orders and the time.
 //!
-//! A map is in force once its trees and configurations are on disk here (L13). A device gets the lead of a group with such
-//! a map, so it knows every head that the primary before it may have written.
+//! A map is in force once its trees and configurations are durable here (L13). A device becomes a PG's primary only
+//! through such a map, so it knows every head that the previous primary may have written.
 //!
-//! **Invariant (L5):** the head of a volume never falls. During an attempt of a cut it is the old layer until the gate
-//! closes, and the new one from then on, or as soon as the map calls the attempt void or over.
-//! **Invariant (L3):** a gate closes once for each attempt.
+//! **Invariant (L5):** a volume's head never moves back. During a snapshot barrier attempt it is the old layer until
+//! the gate closes, and the new layer from then on, or as soon as the map shows the attempt as void or finished.
+//! **Invariant (L3):** a gate closes once per attempt.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -25,36 +25,36 @@ use pflex_proto::{
 
 use crate::replication::{Head, Time};
 
-/// A gate opens by itself after this time, and its attempt fails: a leader that dies must not stall applications.
+/// After this time a gate opens by itself and its attempt fails, so that a dead MDM leader cannot stall applications.
 pub(super) const LONGEST_PAUSE: Duration = Duration::from_millis(40);
 
-/// An attempt of a cut.
+/// Identifies one attempt of a snapshot barrier.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Attempt {
     pub(super) cut: u64,
     pub(super) number: u32,
 }
 
-/// The gate of an attempt that was told to close.
+/// The state of an attempt's gate after the order to close.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum GateState {
     Closed {
         until: Time,
     },
-    /// It did what the leader said.
+    /// Opened on the MDM leader's order, or never needed because the map holds the IO.
     Opened,
-    /// It opened by itself.
+    /// Opened by timeout.
     Expired,
 }
 
-/// See the module.
+/// The head layers and snapshot gates of the volumes on this device.
 #[derive(Debug, Default)]
 pub(super) struct Heads {
     map: Arc<ClusterMap>,
-    /// The volumes of the attempts that can still succeed.
+    /// The running barrier attempt of each volume that has one.
     cutting: BTreeMap<VolumeId, Attempt>,
     gates: BTreeMap<Attempt, GateState>,
-    /// Of the volumes that were used since their tree or head last changed.
+    /// Cached views of the volumes that were used since their tree or head last changed.
     views: HashMap<VolumeId, Arc<View>>,
 }
 
@@ -64,7 +64,7 @@ impl Heads {
         &self.map
     }
 
-    /// Puts a newer map in force. Returns the volumes that write another layer from now on.
+    /// Puts a newer map in force. Returns the volumes whose head layer changed.
     pub(super) fn follow(&mut self, map: Arc<ClusterMap>) -> BTreeSet<VolumeId> {
         let before = std::mem::replace(&mut self.map, map);
         if before.trees.is_empty() && self.map.trees.is_empty() {
@@ -87,20 +87,20 @@ impl Heads {
         raised
     }
 
-    /// The volumes of an attempt; none unless it is running by the map in force (L2).
+    /// Returns the volumes of an attempt; empty unless the attempt is running in the map in force (L2).
     pub(super) fn volumes_of(&self, attempt: Attempt) -> impl Iterator<Item = &Arc<VolumeInfo>> {
         let ids = self.cutting.iter().filter(move |(_, running)| **running == attempt);
         ids.filter_map(|(id, _)| self.map.volumes.get(id))
     }
 
-    /// Closes the gate of an attempt. Returns the volumes that write another layer from now on: none if the attempt is not
-    /// running, or has closed before.
+    /// Closes an attempt's gate. Returns the volumes whose head layer changed; empty if the attempt is not running or
+    /// has already closed.
     pub(super) fn close(&mut self, attempt: Attempt, now: Time) -> BTreeSet<VolumeId> {
         let volumes: BTreeSet<VolumeId> = self.volumes_of(attempt).map(|volume| volume.id).collect();
         if volumes.is_empty() || self.gates.contains_key(&attempt) {
             return BTreeSet::new();
         }
-        // Where the map holds the IO that matters (L15), nothing else has to wait.
+        // If the map already holds the affected IO (L15), the gate need not block anything.
         let is_held = self.volumes_of(attempt).all(|volume| held_from(volume).is_some());
         let gate = if is_held { GateState::Opened } else { GateState::Closed { until: now.plus(LONGEST_PAUSE) } };
         self.gates.insert(attempt, gate);
@@ -108,19 +108,19 @@ impl Heads {
         volumes
     }
 
-    /// Opens the gate of an attempt. Returns whether it had stayed closed until the leader said so (L3).
+    /// Opens an attempt's gate. Returns whether the gate stayed closed until this order, without timing out (L3).
     pub(super) fn open(&mut self, attempt: Attempt) -> bool {
         let Some(gate) = self.gates.get_mut(&attempt).filter(|gate| **gate != GateState::Expired) else { return false };
         *gate = GateState::Opened;
         true
     }
 
-    /// Whether an attempt has closed its gate here, and can still succeed by the map.
+    /// Returns whether an attempt has closed its gate here and can still succeed according to the map.
     pub(super) fn has_closed(&self, attempt: Attempt) -> bool {
         self.gates.contains_key(&attempt)
     }
 
-    /// When the next gate opens by itself.
+    /// Returns when the next gate times out.
     pub(super) fn expires_at(&self) -> Option<Time> {
         let until = |gate: &GateState| match gate {
             GateState::Closed { until } => Some(*until),
@@ -129,14 +129,15 @@ impl Heads {
         self.gates.values().filter_map(until).min()
     }
 
-    /// Opens the gates whose time is over.
+    /// Opens the gates that have timed out.
     pub(super) fn expire(&mut self, now: Time) {
         let over = self.gates.values_mut().filter(|gate| matches!(gate, GateState::Closed { until } if *until <= now));
         over.for_each(|gate| *gate = GateState::Expired);
     }
 
-    /// What a request writes and sees; none: it has to wait. It was admitted by a map that may not be in force yet, so it
-    /// also waits for a clone, a move or the right to write a snapshot that is not known here.
+    /// Returns the layer that a request writes and the view that it reads; `None` if the request must wait. The request
+    /// was admitted by a map that may not be in force yet, so it also waits until a new clone, a move or a snapshot's
+    /// writability is known here.
     pub(super) fn pass(&mut self, io: &IoHeader, writes: bool) -> Option<Head> {
         let volume = self.map.volumes.get(&io.volume).filter(|volume| volume.vtree == io.chunk.vtree)?;
         if volume.layers.is_plain() {
@@ -151,7 +152,7 @@ impl Heads {
         Some(Head::of(self.layer(volume), self.view(io.volume)?))
     }
 
-    /// What a volume with layers sees.
+    /// Returns the view of a layered volume: the layers that it reads through.
     pub(super) fn view(&mut self, id: VolumeId) -> Option<Arc<View>> {
         if let Some(view) = self.views.get(&id) {
             return Some(Arc::clone(view));
@@ -167,7 +168,7 @@ impl Heads {
         before_close.map_or(volume.layers.head, |cut| LayerId(cut.from_layer_id))
     }
 
-    /// Whether it can be written and is in the last round of a move (L15).
+    /// Returns whether the volume is writable and in the last round of a move (L15).
     fn is_switching(&self, volume: &VolumeInfo) -> bool {
         let moving = self.map.trees.get(&volume.vtree).and_then(|tree| tree.moving.as_ref());
         !volume.layers.frozen && moving.is_some_and(|moving| moving.last && moving.volumes.contains(&volume.id))
@@ -197,14 +198,14 @@ pub(super) mod tests {
 
     const ATTEMPT: Attempt = Attempt { cut: 7, number: 1 };
 
-    /// A block of volume 1 in this chunk.
+    /// Returns the header of a one-block request to chunk `index` of volume 1.
     pub(in crate::worker) fn io(index: u64) -> IoHeader {
         let chunk = ChunkId { vtree: VtreeId(1), layer: LayerId(0), index: ChunkIndex(index) };
         let (session, volume, pg) = (SessionId(1), VolumeId(1), PgId::default());
         IoHeader { session, session_sequence: 1, volume, pg, epoch: Epoch(1), chunk, offset: 0, length: 4096 }
     }
 
-    /// With this as volume 1, in a tree of the layers 0 and 1.
+    /// Returns `Heads` with `volume` as volume 1, in a tree of layers 0 and 1.
     fn heads(volume: pb::Volume) -> Heads {
         let mut tree = Tree::new();
         tree.grow(LayerId(0)).unwrap();
@@ -221,7 +222,7 @@ pub(super) mod tests {
         heads(pb::Volume { head_layer_id: Some(1), cut: Some(cut), ..Default::default() })
     }
 
-    /// The layers of a read and of a write; none: it waits.
+    /// Returns the layers used by a read and by a write; `None` if the request waits.
     fn layers(heads: &mut Heads, index: u64) -> [Option<u32>; 2] {
         [false, true].map(|writes| heads.pass(&io(index), writes).map(|head| head.layer.0))
     }

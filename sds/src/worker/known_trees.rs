@@ -1,7 +1,8 @@
-//! Which records of trees have to go to disk before a map is put in force (L13). Pure.
+//! Decides which layer tree records must be persisted before a map is put in force (L13). Pure.
 //!
-//! A record has a tree of this device's pool with all its volumes, as of a revision of the map. The record of a deleted tree
-//! stays without volumes. Otherwise a server that missed the deletion would bring the tree back when the MDMs are restored.
+//! A record holds one tree of this device's pool with all its volumes, as of a map revision. A deleted tree keeps a
+//! tombstone: a record without volumes. Otherwise a server that missed the deletion would resurrect the tree when the
+//! MDMs are restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,15 +16,15 @@ use pflex_proto::{
     tree::Tree,
 };
 
-/// Records of deleted trees, of some 30 bytes each; the oldest go first.
+/// Maximum number of tombstones, of about 30 bytes each. The oldest are dropped first.
 const MAX_DELETED: usize = 1024;
 
-/// See the module.
+/// The tree records that this device keeps on disk.
 #[derive(Debug)]
 pub(super) struct KnownTrees {
-    /// What is on disk, or on the way there.
+    /// The records that are on disk or being written.
     records: BTreeMap<VtreeId, KnownTree>,
-    /// The map that they were last compared with.
+    /// The map that the records were last compared with.
     map: Arc<ClusterMap>,
 }
 
@@ -33,7 +34,7 @@ impl KnownTrees {
         Self { records: by_id.collect(), map: Arc::default() }
     }
 
-    /// The records that a map changes; a tree without one is to be forgotten.
+    /// Returns the records that `map` changes. `None` means that the tree's record is to be deleted.
     pub(super) fn follow(&mut self, map: &Arc<ClusterMap>, own: DeviceId) -> Vec<(VtreeId, Option<KnownTree>)> {
         let before = std::mem::replace(&mut self.map, Arc::clone(map));
         if map.trees.is_empty() && self.records.is_empty() {
@@ -60,7 +61,7 @@ impl KnownTrees {
         rows
     }
 
-    /// What the map says of these trees, as far as it concerns this device.
+    /// Builds records from the map for those of `trees` that concern this device.
     fn records_of(&self, trees: BTreeSet<VtreeId>, pool: Option<PoolId>) -> BTreeMap<VtreeId, KnownTree> {
         let map = &self.map;
         let record = |id| {
@@ -94,7 +95,7 @@ impl KnownTrees {
     }
 }
 
-/// Whether a record is newer than the one that is kept, and says something else.
+/// Returns whether `record` is newer than `kept` and differs in content.
 fn replaces(record: &KnownTree, kept: &KnownTree) -> bool {
     let layers = |record: &KnownTree| record.tree.as_ref().and_then(|tree| Tree::try_from(tree).ok());
     revision(record) > revision(kept) && (record.volumes != kept.volumes || layers(record) != layers(kept))
@@ -112,7 +113,7 @@ mod tests {
 
     const OWN: DeviceId = DeviceId(1);
 
-    /// A map in which tree 1 of this pool has these snapshots, or is deleted if there are none.
+    /// Returns a map in which tree 1 of the pool has these snapshots, or is deleted if there are none.
     fn map(revision: u64, pool_id: u32, snapshots: &[u64]) -> Arc<ClusterMap> {
         let snapshot = |id: &u64| pb::Volume { id: *id, vtree_id: 1, pool_id, frozen: true, ..Default::default() };
         let tree = Tree::new().to_message(VtreeId(1), PoolId(pool_id), Revision(2));
@@ -128,7 +129,7 @@ mod tests {
         Arc::new(ClusterMap::from_full(full).unwrap())
     }
 
-    /// The revision and the number of volumes of each record that is written.
+    /// Returns the revision and the volume count of each record that `map` causes to be written.
     fn written(known: &mut KnownTrees, map: &Arc<ClusterMap>) -> Vec<(u64, usize)> {
         let records = known.follow(map, OWN).into_iter().filter_map(|(_, record)| record);
         records.map(|record| (revision(&record).0, record.volumes.len())).collect()

@@ -1,6 +1,6 @@
-//! Connections between devices that share placement groups: one for replication and one for leases per pair, dialed by
-//! the device with the lower id and used in both directions. While volumes move, each device of the old pool also dials
-//! each one of the new pool.
+//! Connections between devices that share PGs. Each pair has one link for replication and one for leases, dialed by the
+//! device with the lower id and used in both directions. During a volume move, each device of the source pool also
+//! dials each device of the target pool.
 
 use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
 
@@ -33,14 +33,14 @@ use crate::{
     replication::{Body, Event, Message},
 };
 
-/// Between two attempts to reach a peer.
+/// Delay between connection attempts.
 const REDIAL: Duration = Duration::from_millis(50);
-/// A peer that accepts and does not answer the greeting is not there.
+/// A peer that accepts the connection but does not answer the `Hello` within this time counts as unreachable.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Links that come up at the same time; each waits for the loop.
+/// Capacity of the queue of newly established links that wait for the event loop.
 const MAX_LINK_EVENTS: usize = 64;
 
-/// A dialed connection whose greeting was answered.
+/// An outgoing connection whose handshake has completed.
 #[derive(Debug)]
 pub(super) struct LinkUp {
     member: Member,
@@ -59,7 +59,7 @@ enum Purpose {
     Move,
 }
 
-/// The devices that are being dialed, where, and what ends that.
+/// The devices being dialed, each with its address and the token that cancels the dialing.
 type Dialing = HashMap<DeviceId, (Endpoint, CancellationToken)>;
 
 /// Which links are up, and the tasks that dial.
@@ -91,21 +91,22 @@ impl Links {
         (links, receiver)
     }
 
-    /// Dials exactly these peers, of those with a higher id than ours.
+    /// Keeps dialing exactly those of `peers` whose id is higher than this device's.
     pub(super) fn dial(&mut self, peers: &HashMap<DeviceId, (SdsId, Endpoint)>) {
         let higher = peers.iter().filter(|(device, _)| **device > self.own.device);
         let before = std::mem::take(&mut self.dialing);
         self.dialing = self.redial(before, higher, &[Purpose::Replication, Purpose::Lease]);
     }
 
-    /// Dials exactly these devices to copy volumes there. Returns the connections to others, which are to be closed.
+    /// Keeps dialing exactly these targets of volume moves. Returns the connections to former targets, for the caller
+    /// to close.
     pub(super) fn dial_targets(&mut self, targets: &HashMap<DeviceId, (SdsId, Endpoint)>) -> Vec<ConnectionId> {
         let before = std::mem::take(&mut self.dialing_targets);
         self.dialing_targets = self.redial(before, targets.iter(), &[Purpose::Move]);
         self.targets.iter().filter(|(device, _)| !targets.contains_key(device)).map(|(_, id)| *id).collect()
     }
 
-    /// The connection on which volumes are copied to a device.
+    /// Returns the connection that carries volume move data to `device`.
     pub(super) fn target(&self, device: DeviceId) -> Option<ConnectionId> {
         self.targets.get(&device).copied()
     }
@@ -148,12 +149,12 @@ impl Links {
         }
     }
 
-    /// The connection to this life of a peer.
+    /// Returns the replication connection to this incarnation of a peer.
     pub(super) fn replication_to(&self, member: Member) -> Option<ConnectionId> {
         self.replication.get(&member.device).filter(|(known, _)| *known == member).map(|(_, id)| *id)
     }
 
-    /// Whether any connection to this life of a peer is up.
+    /// Returns whether any connection to this incarnation of a peer is up.
     pub(super) fn reach(&self, member: Member) -> bool {
         let is_it = |link: Option<&(Member, ConnectionId)>| link.is_some_and(|(known, _)| *known == member);
         is_it(self.replication.get(&member.device)) || is_it(self.leases.get(&member.device))
@@ -167,7 +168,7 @@ impl Links {
         self.leases.values().copied().collect()
     }
 
-    /// Whether this was the peer's present link.
+    /// Removes a closed replication link. Returns whether it was the peer's current link.
     pub(super) fn replication_down(&mut self, member: Member, id: ConnectionId) -> bool {
         let present = self.replication.get(&member.device).is_some_and(|(_, known)| *known == id);
         if present {
@@ -207,7 +208,7 @@ struct Dialer {
 }
 
 impl Dialer {
-    /// Until cancelled.
+    /// Dials, and redials after every disconnect, until cancelled.
     async fn run(self) {
         loop {
             match tokio::time::timeout(GREETING_TIMEOUT, self.greet()).await {
@@ -258,8 +259,9 @@ impl Dialer {
     }
 }
 
-/// S2: a link is to one life of a device. It is taken if the map has the device on that server in no later life (it may hear
-/// of this one yet), and if no later life has its link here: an old process that comes to late must not cut it off.
+/// Checks whether to accept a link, which belongs to one incarnation of a device (S2). The map must show the device on
+/// that server and in no later incarnation (the map may lag). No later incarnation may be linked here: a stale process
+/// must not displace it.
 fn is_welcome(member: Member, known: Option<(SdsId, Incarnation)>, linked: Option<Member>) -> Result<(), String> {
     match known {
         None => Err(format!("the map here has no device {}", member.device)),
@@ -275,7 +277,7 @@ fn is_welcome(member: Member, known: Option<(SdsId, Incarnation)>, linked: Optio
 }
 
 impl Worker {
-    /// Whether a link of this life of a peer may be taken.
+    /// Checks whether a link from this incarnation of a peer may be accepted.
     pub(super) fn welcome(&self, member: Member) -> Result<(), String> {
         let known = self.map.devices.get(&member.device).map(|device| (device.sds, device.incarnation));
         let links = [&self.links.replication, &self.links.leases];
@@ -285,7 +287,7 @@ impl Worker {
 
     pub(super) fn on_link(&mut self, link: LinkUp) {
         if let Err(why) = self.welcome(link.member) {
-            // Dropped, and dialed again.
+            // Dropping the link makes the dialer try again.
             return tracing::debug!(peer = %link.member, why, "a link is not taken");
         }
         let party = match link.purpose {
@@ -296,7 +298,7 @@ impl Worker {
         self.register((party, link.version), link.stream, link.leftover, Some(link.gone));
     }
 
-    /// Takes a connection into service, on which this version of the protocol is spoken.
+    /// Takes a connection that uses protocol `version` into service, replacing any older link to the same peer.
     pub(super) fn register(
         &mut self,
         (party, version): (Party, u16),
@@ -321,7 +323,7 @@ impl Worker {
             }
             Party::Replication(member) => {
                 self.deaths.is_here(member);
-                // The old link's end comes first, so that its cores know what was lost with it.
+                // Close the old link first, so that the replication cores learn that its messages may have been lost.
                 if let Some((_, old)) = self.links.replication.get(&member.device).copied() {
                     self.close(old);
                 }
@@ -348,17 +350,18 @@ impl Worker {
         }
     }
 
-    /// Writes wait for a joiner from proposing on (S3), and joins wait for others before they are proposed.
+    /// Withdraws the queued join proposals for a disconnected joiner. Writes wait for a joiner once its join is
+    /// proposed (S3), and proposals are batched before they are sent.
     fn joiner_gone(&self, joiner: Member) {
         let fills = |slot: &Slot| slot.core.status().joining.is_some_and(|(member, _)| member == joiner);
         if self.slots.values().any(fills) {
             let (reports, device) = (self.reports.clone(), self.own.device);
-            // Behind the proposals that it is about.
+            // Queued after the proposals that it withdraws.
             tokio::task::spawn_local(async move { drop(reports.send(Report::JoinerGone { device, joiner }).await) });
         }
     }
 
-    /// To another copy; into the void if there is no link to that life of it.
+    /// Sends a message to another replica, or drops it if there is no link to that incarnation.
     pub(super) fn send(&mut self, message: &Message<Payload>) {
         #[cfg(test)]
         if let Some(tap) = &mut self.tap {
@@ -373,13 +376,13 @@ impl Worker {
         }
         let Some(connection) = self.connections.get_mut(id) else { return };
         if connection.version < wire::LAYERS_SINCE && wire::is_layered(&message.body) {
-            // It will owe an answer and leave the group.
+            // The peer will never answer, and will therefore be removed from the PG.
             return tracing::error!(peer = %message.to, pg = %message.pg, "a copy of volumes with snapshots is on a server of an older release, which knows no layers");
         }
         let mut body = Vec::with_capacity(256);
         let plain;
         let message = match message.body {
-            // An older peer keeps its spare space from every write.
+            // An older peer cannot grant a reservation from its spare space.
             Body::Reserve { round, chunk, spare: true } if connection.version < wire::SPARE_SINCE => {
                 plain = Message { body: Body::Reserve { round, chunk, spare: false }, ..*message };
                 &plain
@@ -444,7 +447,7 @@ impl Worker {
         }
     }
 
-    /// Asks those for leases whose turn it is.
+    /// Sends lease requests to the peers that are due.
     pub(super) fn ask_for_leases(&mut self, clock: MonotonicTime) {
         let Some(whom) = self.renewal.begin(clock) else { return };
         let now = self.time();
@@ -505,7 +508,7 @@ mod tests {
             .unwrap()
     }
 
-    /// Connects as a peer; the link if it was taken.
+    /// Connects as `peer`. Returns the link if it was accepted.
     async fn connect(device: &DeviceHandle, peer: Member) -> Option<FrameReader<TcpStream>> {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -537,7 +540,7 @@ mod tests {
         let mut present = connect(&device, member(3, 6)).await.expect("newer than the map's");
         assert!(connect(&device, member(3, 5)).await.is_none(), "older than the one that is linked");
         let _again = connect(&device, member(3, 6)).await.expect("the same life dials again");
-        // Only now it is replaced.
+        // Only this connection replaces the existing link.
         let ended = tokio::time::timeout(GREETING_TIMEOUT * 15, present.next()).await.expect("it is closed");
         assert!(!matches!(ended, Ok(Some(_))));
         device.stop().await;

@@ -1,8 +1,9 @@
-//! Configurations and trees are durable before they are acted in (S19, L13).
+//! Persists PG configurations and layer trees before they take effect (S19, L13).
 //!
-//! Whoever serves, acknowledges, grants or is filled in an epoch has it on disk. After a restore from backup that decides
-//! which copies hold every acknowledged write, so it is waited for: one small commit for all groups of a map, and nothing
-//! when no group here has changed. Configurations go to the cores in the order in which they came.
+//! A device has an epoch on disk before it serves, acknowledges, grants leases or is resynced in it. After a restore
+//! from backup these records decide which replicas hold every acknowledged write, so the commit is awaited. It costs
+//! one small commit per map, and nothing if no local PG changed. Configurations reach the replication cores in arrival
+//! order.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -20,30 +21,30 @@ use crate::{
     store::{MetaError, RememberedConfig},
 };
 
-/// What one map brings.
+/// The configuration events and rows collected from one map.
 #[derive(Debug, Default)]
 pub(super) struct Coming {
     events: Vec<(PgId, Event<Payload>)>,
     to_remember: Vec<(PgId, RememberedConfig)>,
 }
 
-/// What is acted in when a commit is done.
+/// The events and the map that take effect when a commit completes.
 #[derive(Debug, Default)]
 struct Waiting {
     events: Vec<(PgId, Event<Payload>)>,
-    /// The map that they are of; none for the answer to a proposal.
+    /// The map that the events came from; `None` for the reply to a proposal.
     map: Option<Arc<ClusterMap>>,
 }
 
-/// See the module.
+/// The PG configurations that this device has persisted or is persisting.
 #[derive(Debug)]
 pub(super) struct Memory {
-    /// The newest of each group that this device ever heard of in this life, or acted in before.
+    /// The newest configuration of each PG that was seen in this incarnation or persisted by an earlier one.
     known: HashMap<PgId, RememberedConfig>,
-    /// Of which groups it is on disk, or on the way there.
+    /// The PGs whose configuration row is on disk or being written.
     rows: HashSet<PgId>,
     coming: Coming,
-    /// Events of maps whose configurations are on the way to disk, oldest first.
+    /// Events waiting for their commit, oldest first.
     waiting: VecDeque<Waiting>,
     /// One message for each map in `waiting`.
     done: mpsc::UnboundedSender<Result<(), MetaError>>,
@@ -57,13 +58,14 @@ impl Memory {
         (Self { known, rows, coming: Coming::default(), waiting: VecDeque::new(), done }, receiver)
     }
 
-    /// Whether this device has acted in a newer configuration than this one, in an earlier life perhaps: a map of an MDM
-    /// that lags must not take it back.
+    /// Returns whether this device has acted in a newer configuration, possibly in an earlier incarnation. A map from a
+    /// lagging MDM must not roll that back.
     pub(super) fn knows_newer(&self, pg: PgId, config: &RememberedConfig) -> bool {
         self.known.get(&pg).is_some_and(|known| known.order() > config.order())
     }
 
-    /// A configuration for a core. None to remember: it names another life of this device, and nothing is done in it (S2).
+    /// Queues a configuration event for a replication core, and `known` for persisting. `known` is `None` if nothing is
+    /// to be persisted, as when the configuration names another incarnation of this device (S2).
     pub(super) fn comes(&mut self, pg: PgId, event: Event<Payload>, known: Option<RememberedConfig>) {
         self.coming.events.push((pg, event));
         let is_news = |known: &RememberedConfig| self.known.get(&pg) != Some(known) || !self.rows.contains(&pg);
@@ -77,22 +79,22 @@ impl Memory {
 }
 
 impl Memory {
-    /// Groups with a row, each with the generation of its configuration.
+    /// Returns the PGs that have a row, each with the cluster generation of its configuration.
     pub(super) fn rows(&self) -> impl Iterator<Item = (PgId, ClusterGeneration)> {
         self.rows.iter().filter_map(|pg| Some((*pg, self.known.get(pg)?.generation)))
     }
 
-    /// Configurations whose rows are still on the way to disk go to no core any more: a newer one of each group has come.
+    /// Discards the events whose commits are still in flight, because every PG has a newer configuration.
     pub(super) fn withdraw(&mut self) {
         self.waiting.iter_mut().for_each(|waiting| *waiting = Waiting::default());
     }
 
-    /// The newest configuration of a group that is known here.
+    /// Returns the newest known configuration of a PG.
     pub(super) fn known(&self, pg: PgId) -> Option<&RememberedConfig> {
         self.known.get(&pg)
     }
 
-    /// Rows that others have made durable.
+    /// Records rows that the caller has already persisted.
     pub(super) fn adopt(&mut self, rows: Vec<(PgId, RememberedConfig)>) {
         self.rows.extend(rows.iter().map(|(pg, _)| *pg));
         self.known.extend(rows);
@@ -102,14 +104,14 @@ impl Memory {
         self.rows.contains(&pg)
     }
 
-    /// The group's row is being deleted. What it said still bars older configurations in this life.
+    /// Records that the PG's row is being deleted. The configuration still blocks older ones in this incarnation.
     pub(super) fn forget(&mut self, pg: PgId) {
         self.rows.remove(&pg);
     }
 }
 
 impl Worker {
-    /// Everything of this map, or of the answer to a proposal, has come.
+    /// Persists the configurations collected from a map or a proposal reply, then applies them.
     pub(super) fn remember(&mut self, map: Option<Arc<ClusterMap>>) {
         let Coming { events, to_remember } = std::mem::take(&mut self.memory.coming);
         let trees = map.as_ref().map(|map| self.known_trees.follow(map, self.own.device)).unwrap_or_default();
@@ -118,7 +120,7 @@ impl Worker {
         }
         self.memory.waiting.push_back(Waiting { events, map });
         let done = self.memory.done.clone();
-        // Nobody receives it when the loop has ended.
+        // The receiver is gone if the event loop has ended.
         self.store.remember_with_trees(&to_remember, &trees, Box::new(move |result| drop(done.send(result))));
     }
 
@@ -129,12 +131,12 @@ impl Worker {
         }
     }
 
-    /// The configurations of the oldest map are on disk.
+    /// Handles the completion of the oldest commit.
     pub(super) fn on_remembered(&mut self, result: Result<(), MetaError>) {
         let waiting = self.memory.waiting.pop_front().unwrap_or_default();
         match result {
             Ok(()) => self.act_in(waiting),
-            // The cores stay in the epochs they know, and the device goes out of service (I8).
+            // The replication cores stay in their current epochs, and the device goes out of service (I8).
             Err(error) => self.store.could_not_remember(error),
         }
     }

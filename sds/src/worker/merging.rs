@@ -1,10 +1,10 @@
-//! Gives the space of deleted snapshots back: merges layers that count as one, and compacts packed units (L11).
+//! Reclaims the space of deleted snapshots: merges layers that count as one, and compacts packed units (L11).
 //!
-//! Newer trees pass three steps before anything is merged by them:
-//! 1. They are put in force here, and the requests that got their heads before are answered.
-//! 2. This device reports their revision, and the leader passes the reports of all devices on.
-//! 3. Every device that serves the pool *by the map in force here* has reported as much. A primary that this map has given
-//!    up is not waited for, because the cores here refuse what it sends.
+//! New trees pass three steps before they are used for merging:
+//! 1. The trees are put in force here, and all requests that were assigned a head layer earlier are answered.
+//! 2. This device reports the trees' revision, and the MDM leader distributes the reports of all devices.
+//! 3. Every device that serves the pool *in the map in force here* has reported at least that revision. A primary that
+//!    this map has deposed is not waited for, because the local replication cores reject its messages.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -17,26 +17,26 @@ use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, LayerId, PgId, Revision, V
 use super::worker::Worker;
 use crate::replication::RequestId;
 
-/// A tick merges about so many places, each with one small journal record, as purges do.
+/// Approximate number of chunk stacks merged per tick. Each costs one small journal record, as in a purge.
 const MERGED_PER_TICK: usize = 64;
-/// Places that a tick looks at for something to merge or compact: a TiB in a minute.
+/// Chunk stacks scanned per tick for merging or compaction: 1 TiB a minute.
 const SEEN_PER_TICK: usize = 1024;
 
-/// See the module.
+/// The state of background merging and compaction.
 #[derive(Debug, Default)]
 pub(super) struct Merging {
     /// Trees have changed since the last map entered step 1.
     has_news: bool,
-    /// Step 1, with the last request of before.
+    /// Step 1: the map revision, and the request id up to which requests must drain.
     draining: Option<(Revision, RequestId)>,
-    /// Step 2: what each device has reported, by its id.
+    /// Step 2: the revision that each device has reported, by device id.
     reported: Arc<HashMap<u32, u64>>,
-    /// Step 3: a map, and the revision of its newest tree. It is kept until it passes, so that a stream of changes starves
-    /// nothing.
+    /// Step 3: a map and the revision of its newest tree. The candidate is not replaced until it passes, so that a
+    /// stream of changes cannot starve merging.
     candidate: Option<(Arc<ClusterMap>, Revision)>,
-    /// The map whose trees have passed.
+    /// The map whose trees have passed all three steps.
     agreed: Arc<ClusterMap>,
-    /// The trees of the next sweep, and those of the present one.
+    /// The trees to merge in the next scan (`due`) and in the current one (`sweeping`).
     due: BTreeSet<VtreeId>,
     sweeping: BTreeSet<VtreeId>,
     merged_to: Option<ChunkId>,
@@ -52,14 +52,15 @@ impl Merging {
         self.reported = reported;
     }
 
-    /// The census has found places of this tree to merge: they were busy during the last sweep, or written since.
+    /// Schedules another scan of a tree in which usage accounting found unmerged chunk stacks (busy last time, or
+    /// written since).
     pub(super) fn sweep_again(&mut self, tree: VtreeId) {
         self.due.insert(tree);
     }
 }
 
 impl Worker {
-    /// Every tick.
+    /// Advances merging and compaction. Runs every tick.
     pub(super) fn merge(&mut self) {
         self.report_trees();
         self.agree_on_trees();
@@ -84,7 +85,7 @@ impl Worker {
         }
     }
 
-    /// Goes on with compaction, or begins it if whole units are short.
+    /// Continues compaction, or starts it if free whole units are scarce.
     pub(super) fn compact(&mut self) {
         self.store.set_spare_units(self.spare_units());
         if self.may_tidy() && self.store.stats().layers > 0 {
@@ -92,8 +93,8 @@ impl Worker {
         }
     }
 
-    /// L14: a primary that has merged a place asks for no room where it writes over a merged block. So a copy that has not
-    /// come to the place yet merges it now.
+    /// Merges a chunk stack ahead of a replicated write (L14). A primary that has already merged the stack reserves no
+    /// space for overwriting a merged block, so a replica that lags must merge first.
     pub(super) fn merge_before_write(&mut self, place: ChunkId) {
         let tree = self.merging.agreed.trees.get(&place.vtree);
         if tree.zip(self.store.place(place)).is_some_and(|(tree, found)| found.is_unmerged(&tree.layers)) {
@@ -105,13 +106,14 @@ impl Worker {
         }
     }
 
-    /// Merges the next places of one tree, or of those of the sweep. Returns the last one; none at the end.
+    /// Merges the next chunk stacks of tree `only`, or else of the current scan. Returns the last one visited; `None`
+    /// at the end.
     fn merge_after(&mut self, after: Option<ChunkId>, most: usize, only: Option<VtreeId>) -> Option<ChunkId> {
         let Merging { agreed, sweeping, .. } = &self.merging;
         let wanted = |id: &VtreeId| only.map_or_else(|| sweeping.contains(id), |only| only == *id);
         let trees = |id| agreed.trees.get(&id).filter(|_| wanted(&id)).map(|tree| tree.layers.as_ref());
         let stays = |pg: PgId, place| self.slots.get(&pg).is_some_and(|slot| !slot.core.may_merge(place));
-        // It fails only when the device is out of service, which is reported where it happens.
+        // This fails only if the device is out of service, which is reported elsewhere.
         self.store.merge_some(trees, stays, after, most).ok().flatten()
     }
 
@@ -134,7 +136,7 @@ impl Worker {
     /// Step 3.
     fn agree_on_trees(&mut self) {
         let (map, merging) = (self.heads.map(), &mut self.merging);
-        // After a restore of the MDMs, late reports may replace the trees of a pool for as long as nobody serves it (L13).
+        // After an MDM restore, late reports may replace a pool's trees for as long as the pool is not served (L13).
         let is_served = || self.slots.keys().any(|pg| map.pgs.get(pg).is_some_and(|it| it.primary.is_some()));
         if merging.candidate.is_none() && !map.trees.is_same(&merging.agreed.trees) && is_served() {
             let newest = map.trees.values().map(|tree| tree.changed).max().unwrap_or_default();

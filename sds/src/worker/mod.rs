@@ -1,7 +1,8 @@
-//! The data thread of one device: one thread, one loop, one owner of its sockets, placement groups and store.
+//! The data thread of one device: a single event loop that owns the device's sockets, placement groups (PGs) and store.
 //!
-//! `handle` is what the rest of the process sees; `connection` tasks only carry frames; [`worker::Worker`] takes them one
-//! at a time, lets the pure cores decide (`admission`, `replication`), and carries their effects out.
+//! `handle` is the interface for the rest of the process. `connection` tasks only carry frames. [`worker::Worker`]
+//! processes them one at a time, lets the pure state machines (the "cores": `admission`, `replication`) decide, and
+//! executes their effects.
 //!
 //! **Invariant:** nothing on the IO path takes a lock or waits for another thread.
 
@@ -57,7 +58,7 @@ pub(crate) use handle::{DeviceCounters, DeviceHandle};
 pub(crate) use scrub::ScrubOrder;
 pub(crate) use thread::{WorkerConfig, spawn};
 
-/// For `fuzz/`: whether this is a message of another copy.
+/// Returns whether the bytes decode as a replication message. For `fuzz/`.
 pub fn decodes_replication(body: &[u8], payload: bytes::Bytes) -> bool {
     wire::decode(body, payload, &mut wire::LastTrees::default()).is_ok()
 }

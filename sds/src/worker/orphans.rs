@@ -1,15 +1,16 @@
-//! What is left of volumes that were deleted while this server was away, or while the news was on its way.
+//! Garbage collection of deleted volumes, including those whose deletion this server missed.
 //!
-//! Pure: map, time and what the store holds come in. That a map lacks a volume is no reason: the map may be older than it (a
-//! backup hears of writes before it hears of the volume they are for), or of MDMs that lost it. Only what a command deleted
-//! goes, and the map tells that ([`ClusterMap::is_deleted`]), however long this server was away.
+//! Pure: the inputs are the map, the time and the trees in the store. A volume's absence from the map is not enough:
+//! the map may predate the volume (a secondary can receive writes before it learns of their volume), or come from MDMs
+//! that lost it. Only volumes that a command deleted are purged. The map records those ([`ClusterMap::is_deleted`]),
+//! however long this server was down.
 //!
-//! And it goes only after the maps have said so for a minute ([`GRACE`]), in a cluster that was ever restored for a day
-//! ([`GRACE_AFTER_RESTORE`]), because a person may find out late that the wrong backup was taken. Nothing is removed while a
-//! restore from backup is not over (S19). What the map neither has nor calls deleted stays, and is counted for those who look
-//! ([`Orphans::keeps`]).
+//! A tree found by the periodic scan is purged once maps have shown it as deleted for a minute ([`GRACE`]). In a
+//! cluster that was ever restored the delay is a day ([`GRACE_AFTER_RESTORE`]), because an operator may notice late
+//! that the wrong backup was restored. Nothing is purged during a restore (S19). Trees that the map neither contains
+//! nor marks deleted are kept and reported ([`Orphans::keeps`]).
 //!
-//! Space is freed a few chunks at a time ([`PURGE_BATCH`]), so that IO does not wait for it.
+//! Space is freed in small batches ([`PURGE_BATCH`]), so that IO is not delayed.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -19,18 +20,18 @@ use std::{
 use pflex_common::{clock::MonotonicTime, map::ClusterMap};
 use pflex_proto::ids::{ClusterGeneration, Revision, VtreeId};
 
-/// As a cluster is made.
+/// The generation of a cluster that was never restored.
 const FIRST_GENERATION: ClusterGeneration = ClusterGeneration(1);
-/// Between two looks at what the store holds.
+/// Interval between scans of the store's trees.
 pub(super) const SWEEP_EVERY: Duration = Duration::from_secs(10);
-/// How long the maps must call a tree deleted before it is purged: time for a person who sees that something is wrong.
+/// How long maps must show a tree as deleted before it is purged. Gives an operator time to notice a mistake.
 const GRACE: Duration = Duration::from_secs(60);
-/// The same in a cluster that was ever restored.
+/// The grace period in a cluster that was ever restored.
 const GRACE_AFTER_RESTORE: Duration = Duration::from_secs(24 * 3600);
 /// Chunks removed in one tick of 50 ms: 1.2 GiB of space each second, and 64 journal records of 100 bytes at a time.
 pub(super) const PURGE_BATCH: usize = 64;
 
-/// Trees of volumes on their way out.
+/// The trees of deleted volumes that are waiting to be purged.
 #[derive(Debug, Default)]
 pub(super) struct Orphans {
     deleted_since: HashMap<VtreeId, MonotonicTime>,
@@ -39,7 +40,7 @@ pub(super) struct Orphans {
 }
 
 impl Orphans {
-    /// Looks at which of the store's trees the map calls deleted.
+    /// Scans the store's trees (`held`) and schedules the purge of those that have been deleted for the grace period.
     pub(super) fn sweep(&mut self, now: MonotonicTime, map: &ClusterMap, held: &[VtreeId]) {
         if !trusts(map) {
             return;
@@ -59,7 +60,7 @@ impl Orphans {
         }
     }
 
-    /// What is kept though the map does not have it, for people. As of the last sweep.
+    /// Returns a warning for the operator if the last scan found trees that the map neither contains nor marks deleted.
     pub(super) fn keeps(&self) -> Option<String> {
         let volumes = match self.unaccounted {
             0 => return None,
@@ -72,12 +73,13 @@ impl Orphans {
         ))
     }
 
-    /// A volume of this tree was deleted a moment ago. If others of the tree are there, it stays.
+    /// Schedules a tree for purging at once because one of its volumes was just deleted. The tree is kept if it has
+    /// other volumes.
     pub(super) fn doom(&mut self, tree: VtreeId) {
         self.doomed.insert(tree);
     }
 
-    /// A tree to purge. It is asked again whether the map still lacks it.
+    /// Returns a tree to purge, after checking again that no volume in the map uses it.
     pub(super) fn next(&mut self, map: &ClusterMap) -> Option<VtreeId> {
         if !trusts(map) {
             self.doomed.clear();
@@ -86,14 +88,14 @@ impl Orphans {
         self.doomed.first().copied()
     }
 
-    /// Nothing is left of it.
+    /// Records that a tree is completely purged.
     pub(super) fn purged(&mut self, tree: VtreeId) {
         self.doomed.remove(&tree);
         self.deleted_since.remove(&tree);
     }
 }
 
-/// Whether there is a map, and no restore is going on.
+/// Returns whether deletions may be based on `map`: it has been received, and no restore is in progress.
 pub(super) fn trusts(map: &ClusterMap) -> bool {
     map.revision != Revision(0) && !map.recovering
 }
@@ -108,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    /// A map with these volumes, which accounts for ids up to `last`.
+    /// Returns a map with these volumes that accounts for volume ids up to `last`.
     fn map(generation: u64, last: Option<u64>, volumes: &[u64]) -> ClusterMap {
         let volume = |id: &u64| pb::Volume { id: *id, name: format!("v{id}"), vtree_id: *id, ..Default::default() };
         ClusterMap::from_full(pb::ClusterMap {
@@ -127,7 +129,7 @@ mod tests {
         MonotonicTime::from_start(Duration::from_secs(seconds))
     }
 
-    /// What is purged after sweeps of one map over two days, and how many trees are kept though the map lacks them.
+    /// Scans against one map for two days. Returns the tree to purge and the number of unaccounted trees that are kept.
     fn purged(map: &ClusterMap, held: &[u64]) -> (Option<u64>, usize) {
         let (mut orphans, held) = (Orphans::default(), held.iter().copied().map(VtreeId).collect::<Vec<_>>());
         (0..48).for_each(|hour| orphans.sweep(at(hour * 3_600), map, &held));

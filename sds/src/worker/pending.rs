@@ -1,5 +1,5 @@
-//! Requests that were admitted and not answered: to whom the answer goes, and which must drain before a revocation is
-//! confirmed (S20).
+//! Requests that were admitted but not yet answered: where each reply goes, and which requests must drain before a
+//! revocation is confirmed (S20).
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -12,26 +12,27 @@ use crate::{
     replication::{Extent, RequestId},
 };
 
-/// What a request is for.
+/// The kind of a client request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Asks {
-    /// Data.
+    /// Reads data.
     Read,
-    /// Where there is data. For the core it is a read of the same range, so it is answered by the same rules (S5, S6).
+    /// Asks which blocks have data. The replication core treats it as a read of the same range, under the same rules
+    /// (S5, S6).
     Allocation,
-    /// In what the volume differs from this snapshot; a read for the core as well.
+    /// Asks which blocks differ from this snapshot. The replication core treats it as a read too.
     Changes(VolumeId),
-    /// A change.
+    /// Writes, trims or zeroes a range.
     Write,
-    /// That what was acknowledged become durable; of a writeback pool.
+    /// Makes acknowledged writes durable, in a writeback pool.
     Flush,
 }
 
-/// One request.
+/// An admitted request that has not been answered yet.
 #[derive(Clone, Debug)]
 pub(super) struct Pending {
     pub(super) connection: ConnectionId,
-    /// The frame's.
+    /// The request id in the frame header, which the reply echoes.
     pub(super) frame_request: u64,
     pub(super) sdc: SdcId,
     pub(super) volume: VolumeId,
@@ -39,21 +40,22 @@ pub(super) struct Pending {
     pub(super) extent: Extent,
     pub(super) asks: Asks,
     pub(super) since: MonotonicTime,
-    /// The chunk it may create, for which space was set aside here (S4).
+    /// The chunk that the write may create, for which space is reserved on this device (S4).
     pub(super) creates: Option<ChunkId>,
-    /// Checked again when a read's data is here, and while a write waits to be ordered (S20). None: a move writes.
+    /// Checked again when a read's data arrives, and while a write waits to be ordered (S20). `None` for a volume
+    /// move's write.
     pub(super) authority: Option<Authority>,
-    /// It was cancelled because its layer is closed, not because of its session (L6).
+    /// The write was cancelled because its layer was closed, not because of its session (L6).
     pub(super) called_back: bool,
     pub(super) span: RequestSpan,
 }
 
-/// All of them.
+/// The table of pending requests.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
     open: HashMap<RequestId, Pending>,
     last: RequestId,
-    /// How many of the open requests space was set aside for, by chunk.
+    /// The number of pending requests that share each chunk's space reservation.
     creating: HashMap<(PgId, ChunkId), usize>,
     /// For each map that revoked open requests: the revision of the map before it, and those requests. Maps skip revisions, and
     /// the revocation may be any of the skipped ones.
@@ -71,13 +73,13 @@ impl PendingRequests {
         self.last
     }
 
-    /// An id above all earlier ones, for a request that nobody outside waits for.
+    /// Allocates a new request id without registering a request, for internal use.
     pub(super) const fn next_id(&mut self) -> RequestId {
         self.last.0 += 1;
         self.last
     }
 
-    /// Space for a chunk was set aside for an open request (S4).
+    /// Records that space for `chunk` is reserved for a pending request (S4).
     pub(super) fn set_creates(&mut self, id: RequestId, chunk: ChunkId) {
         if let Some(request) = self.open.get_mut(&id) {
             request.creates = Some(chunk);
@@ -105,7 +107,7 @@ impl PendingRequests {
         Some(request)
     }
 
-    /// Whether space set aside for this chunk is still some open request's.
+    /// Returns whether any pending request still needs this chunk's space reservation.
     pub(super) fn creates(&self, pg: PgId, chunk: ChunkId) -> bool {
         self.creating.contains_key(&(pg, chunk))
     }
@@ -118,7 +120,7 @@ impl PendingRequests {
         self.open.keys().copied()
     }
 
-    /// Requests that `of` chooses, with their placement groups.
+    /// Returns the requests that match the predicate `of`, with their PGs.
     pub(super) fn matching(&self, of: impl Fn(&Pending) -> bool) -> Vec<(RequestId, PgId)> {
         self.open.iter().filter(|(_, request)| of(request)).map(|(id, request)| (*id, request.pg)).collect()
     }
@@ -133,7 +135,7 @@ impl PendingRequests {
         }
     }
 
-    /// Up to which revision everything admitted before has been answered.
+    /// Returns the newest map revision whose revoked requests have all been answered.
     pub(super) fn confirmed(&mut self) -> Revision {
         while self.drains.front().is_some_and(|(_, waiting)| waiting.is_empty()) {
             self.drains.pop_front();

@@ -1,4 +1,5 @@
-//! The cluster map comes in: which groups have a copy here, who their peers are, which admissions it revokes.
+//! Applies a new cluster map: which PGs have a replica here, who their peers are, and which admitted requests are
+//! revoked.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -25,8 +26,8 @@ impl Worker {
         self.forget_deleted(&before);
         self.publish_scrub();
         let waiting = self.no_sort();
-        // S19: what a backup calls in sync may have left its group since. Until the recovery is over nobody serves, and
-        // what this device knows of before stays as it is.
+        // S19: replicas that the restored backup lists as in sync may have left their PG since. Until the recovery
+        // ends, no PG is served and this device's persisted configurations stay unchanged.
         if self.map.recovering {
             return;
         }
@@ -43,13 +44,13 @@ impl Worker {
         }
     }
 
-    /// A configuration that this device proposed, before the map has it. Only as the next one of the epoch in which it
-    /// was proposed, of groups as this device knows them: what came meanwhile, a doubling above all (S25), is the map's
-    /// to say.
+    /// Applies a configuration that this device proposed, before it appears in the map. This is done only if it
+    /// directly follows the epoch in which it was proposed; any intervening change, above all a PG split (S25), must
+    /// come from the map.
     pub(super) fn on_reconfigured(&mut self, proposed_in: Epoch, config: PgConfig) {
         let known = self.slots.get(&config.pg).and_then(|slot| slot.config.as_ref());
         let follows = known.is_some_and(|known| known.epoch == proposed_in && config.epoch == proposed_in.next());
-        // L5: a lead comes with a map only, because the heads of volumes have to come with it.
+        // L5: the primary role is gained only through a map, because the volumes' head layers must arrive with it.
         let own = Some(self.own.device);
         let gains_lead = config.primary == own && known.is_some_and(|known| known.primary != own);
         if follows && !gains_lead && !self.map.recovering && self.due_sorting() == Due::Nothing {
@@ -58,13 +59,13 @@ impl Worker {
         }
     }
 
-    /// The newest configuration of a group that is known here.
+    /// Returns the newest known configuration of a PG.
     pub(super) fn newest_config(&self, pg: PgId) -> Option<&Arc<PgConfig>> {
         let told = self.slots.get(&pg).and_then(|slot| slot.config.as_ref());
         told.into_iter().chain(self.map.pgs.get(&pg)).max_by_key(|config| config.epoch)
     }
 
-    /// What the map says of the groups here.
+    /// Applies the map's configurations of the local PGs, and dials their peers.
     pub(super) fn take_configurations(&mut self) {
         let own = self.own.device;
         let mine = |config: &PgConfig| config.replicas.contains(&own) || config.member(own).is_some();
@@ -84,7 +85,7 @@ impl Worker {
         for (pg, config) in map.pgs.iter() {
             self.configure_if_concerned(*pg, config);
         }
-        // A device's groups are all of one pool.
+        // All PGs of a device belong to one pool.
         if let Some(pool) = self.slots.keys().next().and_then(|pg| map.pools.get(&pg.pool)) {
             self.resync.set_policy(pool.rebuild);
         }
@@ -93,7 +94,7 @@ impl Worker {
         self.links.dial(&peers);
     }
 
-    /// Takes a configuration in, if this device has or had to do with the group.
+    /// Applies a configuration if this device has, or had, a replica of the PG.
     pub(super) fn configure_if_concerned(&mut self, pg: PgId, config: &Arc<PgConfig>) {
         let mine = config.replicas.contains(&self.own.device) || config.member(self.own.device).is_some();
         if mine {
@@ -102,7 +103,7 @@ impl Worker {
         if self.departed.withholds(pg) && config.member(self.own.device).is_some() {
             tracing::error!(%pg, device = %self.own.device, "in sync here by the map, and the copy here is not whole: it takes part in nothing");
         }
-        // Half a copy takes part in nothing; when nothing is left of it, this comes again.
+        // A partially deleted replica takes no part in the PG. This is called again once the deletion is complete.
         if (mine || self.slots.contains_key(&pg)) && !self.departed.withholds(pg) {
             self.configure(pg, config, mine);
         }
@@ -120,7 +121,7 @@ impl Worker {
         }
         let slot = self.slot(pg);
         let known = slot.config.as_ref().map(|known| known.epoch);
-        // An older one: the MDM's answer to a proposal was sooner than the map.
+        // The map's epoch can be older if the MDM's reply to a proposal arrived first.
         if known > Some(config.epoch) || (known == Some(config.epoch) && slot.joiners == joiners) {
             return;
         }
@@ -142,12 +143,13 @@ impl Worker {
         };
         let own = self.own;
         let other_life = new.in_sync.iter().any(|member| member.device == own.device && *member != own);
-        // As long as there is a copy its row says that others are newer; of a group that has none here nothing is kept.
+        // While a stale replica exists, keep its row current to show that others are newer. Persist nothing for a PG
+        // without a replica here.
         let remembers = !other_life && (mine || self.memory.has_row(pg));
         self.memory.comes(pg, Event::Config { config, joiners }, remembers.then_some(new));
     }
 
-    /// What is made durable of a configuration before it is acted in.
+    /// Returns the part of a configuration that is persisted before it takes effect.
     fn known_config(&self, config: &PgConfig) -> RememberedConfig {
         RememberedConfig {
             generation: self.map.generation,
@@ -160,8 +162,8 @@ impl Worker {
         }
     }
 
-    /// This device's replica of the group. Made at first sight: the primary may know the configuration before this
-    /// device does.
+    /// Returns this device's replica of a PG, creating it on first use: the primary may learn of a configuration before
+    /// this device does.
     pub(super) fn slot(&mut self, pg: PgId) -> &mut Slot {
         let Self { slots, recovered, leases, own, links, events, trees, .. } = self;
         slots.entry(pg).or_insert_with(|| {
@@ -174,8 +176,8 @@ impl Worker {
         })
     }
 
-    /// S20: requests of revoked tokens that were not ordered yet are discarded; the revision is confirmed when those
-    /// that were have been answered.
+    /// Discards unordered requests whose tokens the new map revokes (S20). The map's revision is confirmed once the
+    /// ordered ones have been answered.
     fn revoke(&mut self, before: &ClusterMap) {
         let mut waiting = HashSet::new();
         let void = |id: &VolumeId| match (before.volumes.get(id), self.map.volumes.get(id)) {
@@ -193,21 +195,22 @@ impl Worker {
         self.pending.drain(self.map.revision, waiting);
     }
 
-    /// The trees of volumes that were deleted since the last map are purged from the next tick on. What was deleted while
-    /// this server was away is found by looking at the store ([`super::orphans`]).
+    /// Schedules the trees of volumes deleted since the last map for purging from the next tick on. Deletions that this
+    /// server missed are found by scanning the store ([`super::orphans`]).
     fn forget_deleted(&mut self, before: &ClusterMap) {
         let closed = before.generation != self.map.generation || self.map.recovering;
         if closed {
             return;
         }
         for id in self.map.volumes.changed_since(&before.volumes) {
-            // A move leaves a tree behind too. The sweep would keep it for a day in a cluster that was ever restored.
+            // A volume move also leaves a tree behind. The periodic scan would keep it for a day in a cluster that was
+            // ever restored.
             let is_gone = |tree| self.map.is_deleted(id) || self.map.is_tree_deleted(tree);
             if let Some(old) = before.volumes.get(&id).filter(|old| is_gone(old.vtree)) {
                 self.orphans.doom(old.vtree);
             }
         }
-        // What a move had copied when it was called off.
+        // Purge the partial copy left by a cancelled move.
         for (_, moving) in before.moves().filter(|(_, moving)| self.map.is_tree_deleted(moving.to_tree)) {
             self.orphans.doom(moving.to_tree);
         }
@@ -242,7 +245,8 @@ mod tests {
         worker::{Command, Report, testing},
     };
 
-    /// The network is ill, so the map is late: nothing but the answer to the proposal tells this primary that it may go on alone.
+    /// The map is delayed by network trouble, so only the reply to its proposal tells this primary that it may continue
+    /// alone.
     #[tokio::test]
     async fn a_primary_goes_on_with_what_it_proposed_before_the_map_has_it() {
         let (device, mut reports) = testing::device();
@@ -275,7 +279,7 @@ mod tests {
         device.send(map(10)).await;
         device.send(told(4, 9)).await;
         device.send(told(5, 6)).await;
-        // It lags, and takes nothing back.
+        // This map lags, and must not roll the configuration back.
         device.send(map(11)).await;
         let activates = async {
             loop {

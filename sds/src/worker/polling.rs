@@ -1,18 +1,18 @@
-//! Looking for the next event for a moment before the data thread sleeps.
+//! Busy polling: the data thread polls briefly for the next event before it sleeps.
 //!
-//! A small request wakes its threads several times, and waking an idle processor costs more than handling the event. So after an
-//! event of IO the thread keeps looking for `busy_poll_us`. Whatever else can run goes first, and on a host that is busy with other
-//! work it does not look at all.
+//! A small request wakes its threads several times, and waking an idle CPU costs more than handling the event. So after
+//! an IO event the thread keeps polling for `busy_poll_us`. It yields to any other runnable thread, and does not poll
+//! at all on a host that is busy with other work.
 
 use std::{future::pending, mem, time::Duration};
 
 use pflex_common::{busy_poll::Yields, clock::MonotonicTime};
 
-/// See the module.
+/// The busy polling state of a data thread.
 pub(super) struct Polling {
-    /// How long it looks after an event; zero is never.
+    /// How long to poll after an event; zero disables polling.
     most: Duration,
-    /// An event has come since the loop last had nothing to do.
+    /// An IO event has occurred since the event loop was last idle.
     has_event: bool,
     looking_since: Option<MonotonicTime>,
     yields: Yields,
@@ -23,12 +23,12 @@ impl Polling {
         Self { most, has_event: false, looking_since: None, yields: Yields::default() }
     }
 
-    /// An event of IO is being handled.
+    /// Records an IO event, which restarts the polling period.
     pub(super) const fn note_event(&mut self) {
         self.has_event = true;
     }
 
-    /// For a loop with nothing to do: keeps the runtime looking at its sockets as long as is due, and never returns. Cancel-safe.
+    /// Keeps the idle runtime polling its sockets until the polling period ends. Never returns. Cancel-safe.
     pub(super) async fn keep_awake(&mut self) {
         while self.looks_again(MonotonicTime::now()) {
             // First the connections send what the loop has queued, and the runtime polls the sockets.

@@ -1,4 +1,4 @@
-//! What the data thread tells the rest of the process each tick: its counters ([`super::handle::DeviceCounters`]).
+//! Publishes the data thread's counters ([`super::handle::DeviceCounters`]) to the rest of the process every tick.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -7,7 +7,7 @@ use pflex_proto::{ids::PgId, pg::PgConfig};
 use super::worker::Worker;
 use crate::replication::JoinTrouble;
 
-/// Copies without room that a beat names; the others when these are settled.
+/// Maximum number of out-of-space resyncs reported per heartbeat. The rest are reported once these are resolved.
 const MAX_NO_ROOM: usize = 64;
 
 impl Worker {
@@ -35,7 +35,7 @@ impl Worker {
             match status.role {
                 RoleName::Opening { .. } | RoleName::Serving => roles[0] += 1,
                 RoleName::Backup { .. } | RoleName::Orphan => roles[1] += 1,
-                // A copy that has lost its place is in no set either, and joins nothing.
+                // A stale replica has this role too, because it is not in sync, but it is not joining.
                 RoleName::Joiner => {
                     let joins = |config: &Arc<PgConfig>| config.replicas.contains(&self.own.device);
                     roles[2] += u32::from(slot.config.as_ref().is_some_and(joins));
@@ -60,7 +60,7 @@ impl Worker {
         counters.capacity_bytes.store(u64::from(stats.units_total) * unit, Ordering::Relaxed);
         let free = (stats.units_available + stats.units_refused).min(stats.units_total);
         let used = u64::from(stats.units_total - free);
-        // What merging has freed inside packed units has room for blocks of layers.
+        // Block slots that merging has freed inside packed units count as free space.
         let unpacked = stats.blocks_packed * u64::from(pflex_proto::geometry::BLOCK_SIZE);
         counters.used_bytes.store((used * unit).saturating_sub(unpacked), Ordering::Relaxed);
         let spare = self.spare_units() as u64;
@@ -74,7 +74,7 @@ impl Worker {
         counters.journal_pending.store(stats.pending_changes, Ordering::Relaxed);
         counters.journal_blocked.store(stats.waiting_changes, Ordering::Relaxed);
         counters.durable_groups.store(stats.durable_groups, Ordering::Relaxed);
-        // S23: what waits at the gate does not wait for the device.
+        // S23: requests held at the snapshot gate are not waiting for the device.
         counters.waiting.store(self.pending.ids().len() > self.gate.len(), Ordering::Relaxed);
         counters.starved.store(stats.units_refused > 0, Ordering::Relaxed);
         counters.full.store(free_bytes < unit, Ordering::Relaxed);
@@ -84,7 +84,7 @@ impl Worker {
     }
 }
 
-/// For a person: why a copy is not filled, and in how many other groups something is wrong as well.
+/// Formats for the operator why a resync is stuck, and how many other PGs have a problem too.
 fn said(pg: PgId, trouble: JoinTrouble, others: usize) -> String {
     let mut said = match trouble {
         JoinTrouble::Unreadable { chunk } => {

@@ -1,22 +1,22 @@
-//! How many requests and bytes a second a device serves: its counters as looked at each second, over the last ten. Pure.
+//! A device's IOPS and throughput over the last ten seconds, from counters sampled once a second. Pure.
 
 use std::collections::VecDeque;
 
 use pflex_common::clock::MonotonicTime;
 use pflex_proto::pb::DeviceRates;
 
-/// Looks that are kept.
+/// Number of samples kept.
 const KEPT: usize = 11;
 
-/// The counters at one moment.
+/// One sample of the counters.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Look {
     pub(super) at: MonotonicTime,
-    /// Reads, their bytes, writes, their bytes, bytes to copies being filled.
+    /// Reads, bytes read, writes, bytes written, resync bytes sent.
     pub(super) counts: [u64; 5],
 }
 
-/// The last looks at one device.
+/// The most recent samples of one device.
 #[derive(Debug, Default)]
 pub(crate) struct Rates {
     looks: VecDeque<Look>,
@@ -30,7 +30,7 @@ impl Rates {
         self.looks.push_back(look);
     }
 
-    /// Nothing until there were two looks.
+    /// Returns the average rates; all zero until there are two samples.
     pub(crate) fn get(&self) -> DeviceRates {
         let (Some(first), Some(last)) = (self.looks.front(), self.looks.back()) else { return DeviceRates::default() };
         let seconds = last.at.since(first.at).as_secs_f64();

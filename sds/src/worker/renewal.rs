@@ -1,4 +1,4 @@
-//! When other copies are asked for leases: regularly, and soon after something has changed.
+//! Schedules lease requests to other replicas: periodically, and soon after a change.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -7,59 +7,59 @@ use pflex_proto::ids::Member;
 
 use crate::replication::limits;
 
-/// Between two times that other copies are asked for leases.
+/// Minimum interval between two rounds of lease requests.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// A grant is for all groups at once, so a burst of new epochs is worth few of them.
+/// Coalesces lease requests. One grant covers all shared PGs, so a burst of new epochs needs only a few.
 #[derive(Debug, Default)]
 pub(super) struct Renewal {
-    /// Who is to be asked as soon as that may be.
+    /// The peers to ask in the next round; `None` if no round is due.
     wanted: Option<Whom>,
     last: MonotonicTime,
-    /// When a copy was asked last that has not answered.
+    /// The time of the last request to each peer that has not answered.
     unanswered: HashMap<Member, MonotonicTime>,
 }
 
-/// Who is asked.
+/// The peers that a round of lease requests goes to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Whom {
-    /// Who has answered, or has had [`limits::LEASE_UNANSWERED`] to do so: nothing has changed since.
+    /// For a routine renewal: peers that have answered, or whose request is older than [`limits::LEASE_UNANSWERED`].
     Answering,
-    /// Everybody.
+    /// All peers.
     All,
 }
 
 impl Renewal {
-    /// All are to be asked as soon as they may be.
+    /// Schedules a request to all peers as soon as possible.
     pub(super) const fn want(&mut self) {
         self.wanted = Some(Whom::All);
     }
 
-    /// They are to be asked now and then whatever happens.
+    /// Schedules the periodic renewal when it is due.
     pub(super) fn tick(&mut self, now: MonotonicTime) {
         if now.since(self.last) >= limits::LEASE_RENEWAL {
             self.wanted = self.wanted.max(Some(Whom::Answering));
         }
     }
 
-    /// Whether anybody is to be asked. After most events nobody is, and then no clock need be read.
+    /// Returns whether a round is scheduled. After most events none is, which saves reading the clock.
     pub(super) const fn is_wanted(&self) -> bool {
         self.wanted.is_some()
     }
 
-    /// Whether they are asked now, and who.
+    /// Starts a scheduled round and returns its recipients; `None` if none is scheduled or the last one was too recent.
     pub(super) fn begin(&mut self, now: MonotonicTime) -> Option<Whom> {
         if now.since(self.last) < PAUSE {
             return None;
         }
         let whom = self.wanted.take()?;
         self.last = now;
-        // Who has left owes nothing any more.
+        // Forget peers that are gone.
         self.unanswered.retain(|_, since| now.since(*since) < 2 * limits::LEASE_UNANSWERED);
         Some(whom)
     }
 
-    /// Whether this copy is asked `now`; it owes an answer then.
+    /// Returns whether to send `member` a request in this round, and if so records it as unanswered.
     pub(super) fn asks(&mut self, now: MonotonicTime, member: Member, whom: Whom) -> bool {
         let waits = self.unanswered.get(&member).is_some_and(|since| now.since(*since) < limits::LEASE_UNANSWERED);
         if waits && whom == Whom::Answering {
@@ -69,12 +69,12 @@ impl Renewal {
         true
     }
 
-    /// It has answered.
+    /// Records a peer's answer.
     pub(super) fn answered(&mut self, member: Member) {
         self.unanswered.remove(&member);
     }
 
-    /// How long leases are not asked for that are to be asked for; none: there are none.
+    /// Returns the time until the scheduled round may start; `None` if none is scheduled.
     pub(super) fn pause(&self) -> Option<Duration> {
         self.wanted.map(|_| PAUSE.saturating_sub(MonotonicTime::now().since(self.last)))
     }

@@ -1,13 +1,12 @@
-//! How fast this device fills other copies: which group may copy its next chunk, and when.
+//! Throttles the resyncs that this device drives as primary: decides which PG may copy its next chunk, and when.
 //!
-//! Groups ask (`replication::Demand`), this decides by the pool's policy (`RebuildPolicy`): so many chunks at once over
-//! all groups, and so many bytes a second from a bucket that may go into debt, because what a chunk costs is known only
-//! when it is sent. Groups take turns. A device that serves applications alone is not asked to hurry less: under
-//! `favor-app-io` the limits hold only while clients' reads and writes go on here.
+//! PGs request permits (`replication::Demand`) and get them round-robin under the pool's `RebuildPolicy`, which limits
+//! the chunks in flight across all PGs and the bytes per second. The token bucket may go into debt, because a chunk's
+//! cost is known only when it is sent. Under `favor-app-io` the limits apply only while clients have IO on this device.
 //!
-//! Without any limit of bytes applications still come first where both wait in one queue, be it that of a disk, of a connection or
-//! of this loop: what is there already is served before them, so while they are there only a few chunks are under way at once
-//! ([`BESIDE`]), and while requests wait a turn of the loop begins one.
+//! Even without a limit, client requests queue behind resync traffic in the disks, the connections and this event loop.
+//! So while clients are active only a few chunks are in flight ([`BESIDE`]), and while client requests are waiting each
+//! loop iteration starts at most one chunk.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -19,33 +18,33 @@ use pflex_proto::{geometry::CHUNK_SIZE, ids::PgId, rebuild::RebuildMode, rebuild
 
 use crate::replication::{Demand, Time};
 
-/// Without a client's request for this long a device has its time for filling copies.
+/// A device counts as idle after this long without a client request.
 const QUIET: Duration = Duration::from_millis(500);
-/// A bucket holds no more than this time's worth: after a pause nothing rushes.
+/// The token bucket holds at most this much time's worth of bytes, which bounds the burst after a pause.
 const BURST: Duration = Duration::from_millis(200);
 
-/// Chunks under way without a limit, while clients' requests are carried out here. Each is 1 MiB that a request may find before it
-/// in the queues of two disks and a connection. Four keep them all busy: one is read, one sent, one written, one synced.
+/// Chunks in flight when no limit applies but clients are active. Each is 1 MiB that a request may queue behind on two
+/// disks and a connection. Four keep the pipeline full: one being read, one sent, one written, one synced.
 const BESIDE: u32 = 4;
 
-/// See the module.
+/// The resync throttle of one device.
 #[derive(Debug, Default)]
 pub(super) struct Resync {
     policy: RebuildPolicy,
-    /// Groups that have a chunk to copy and no permit.
+    /// PGs that have a chunk to copy and no permit.
     waiting: BTreeSet<PgId>,
-    /// The one that had its turn last.
+    /// The PG that got the last permit.
     last: PgId,
-    /// Chunks being copied; only groups that copy some.
+    /// The number of chunks in flight, for each PG that has any.
     syncing: HashMap<PgId, usize>,
     in_flight: usize,
-    /// Bytes that may be sent; below zero: so many were sent too soon.
+    /// The token bucket's balance in bytes; negative when in debt.
     credit: f64,
     refilled: Time,
-    /// A client's request was carried out since the last look.
+    /// A client request was executed since the last call of `grant`.
     used: bool,
     last_used: Option<Time>,
-    /// What the chunks of late have cost on the average.
+    /// Moving average of the bytes sent per chunk.
     cost: Option<f64>,
 }
 
@@ -58,17 +57,18 @@ impl Resync {
         }
     }
 
-    /// Units of a device with so many that no client gets: they are for copies that lose their place elsewhere.
+    /// Returns how many of the device's `of` units are withheld from clients, so that replicas lost elsewhere can be
+    /// rebuilt here.
     pub(super) fn spare_units(&self, of: u32) -> usize {
         (u64::from(of) * u64::from(self.policy.spare_percent) / 100) as usize
     }
 
-    /// A client's read or write was carried out.
+    /// Records that a client read or write was executed.
     pub(super) fn application(&mut self) {
         self.used = true;
     }
 
-    /// What a group asks for after an event; the last word counts.
+    /// Records a PG's current demand, replacing its previous one.
     pub(super) fn note(&mut self, pg: PgId, demand: Demand) {
         let before = match demand.syncing {
             0 => self.syncing.remove(&pg),
@@ -82,24 +82,24 @@ impl Resync {
         }
     }
 
-    /// A chunk was sent, so many bytes of it.
+    /// Charges the bytes that were sent for one chunk.
     pub(super) fn sent(&mut self, bytes: u64) {
         self.credit -= bytes as f64;
         let cost = self.cost.get_or_insert(bytes as f64);
         *cost += (bytes as f64 - *cost) / 32.0;
     }
 
-    /// About how many bytes so many chunks will cost: whole chunks until some were sent.
+    /// Estimates the bytes needed to resync `chunks` chunks. Assumes whole chunks until some have been sent.
     pub(super) fn estimate(&self, chunks: u64) -> u64 {
         (chunks as f64 * self.cost.unwrap_or(f64::from(CHUNK_SIZE))) as u64
     }
 
-    /// Nothing is being filled: the next time may be quite another.
+    /// Resets the cost estimate while no resync is running, because the next one may be quite different.
     pub(super) fn rest(&mut self) {
         self.cost = None;
     }
 
-    /// Whose turn it is, if there is one now; asked again after that group has used it.
+    /// Returns the PG that gets the next permit, if one is available. Call again after that PG has used it.
     pub(super) fn grant(&mut self, now: Time) -> Option<PgId> {
         let busy = self.serves(now);
         let limited = match self.policy.mode {
@@ -124,7 +124,7 @@ impl Resync {
         Some(next)
     }
 
-    /// Whether clients' requests are carried out here.
+    /// Returns whether clients have recently had IO on this device.
     fn serves(&mut self, now: Time) -> bool {
         if std::mem::take(&mut self.used) {
             self.last_used = Some(now);
@@ -132,7 +132,7 @@ impl Resync {
         self.last_used.is_some_and(|used| now.since(used) < QUIET)
     }
 
-    /// Without a limit no debt is left behind either.
+    /// Refills the token bucket. While no rate limit applies, any debt is cleared.
     fn refill(&mut self, now: Time, limited: bool) {
         let passed = now.since(self.refilled).as_secs_f64();
         self.refilled = now;
@@ -171,7 +171,7 @@ mod tests {
         resync
     }
 
-    /// Each group copies a whole chunk at a time, at once; returns the chunks of each.
+    /// Simulates PGs that each copy whole chunks instantly. Returns the number of chunks per PG.
     fn run(resync: &mut Resync, groups: u32, from: u64, until: u64, used: bool) -> Vec<u32> {
         let mut copied = vec![0; groups as usize];
         (0..groups).for_each(|index| resync.note(pg(index), WANTS));

@@ -1,9 +1,9 @@
-//! The scrub of the groups that this device leads: which chunk next, and when.
+//! Schedules the scrub of the PGs whose primary is this device: which chunk is checked next, and when.
 //!
-//! The MDM orders passes; a pass looks at every chunk of a group once, one chunk at a time over all groups. It is
-//! paced by a rate, waits while clients keep the device busy, though never for so long that a pass has no end, and while
-//! copies are being filled. A group counts as done in this process only: one whose lead moves is looked at again.
-//! Comparing and repairing is the core's (`replication::scrub`).
+//! The MDM orders passes. A pass checks every chunk once, one chunk at a time across all PGs. It is rate-limited, and
+//! slows down while clients keep the device busy or a resync is running, but never stops. Progress is kept in memory
+//! only, so a PG whose primary changes is scrubbed again. The replication core does the comparing and repairing
+//! (`replication::scrub`).
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,37 +22,38 @@ use crate::{
     store::{BlockRange, Sorting, was},
 };
 
-/// Between two looks at copies that seem to differ: one may be of a volume that is being deleted.
+/// Delay before rechecking replicas that seem to differ: the chunk's volume may be in the middle of deletion.
 const SECOND_LOOK: Duration = Duration::from_secs(5);
-/// Before a chunk that is being written is looked at again.
+/// Delay before retrying a chunk that is being written.
 const COME_BACK: Duration = Duration::from_millis(500);
-/// So often; then the next pass may have more luck. What is written all the time is read by its clients.
+/// Maximum retries of a chunk before it is left to the next pass. A chunk that is written constantly is read by its
+/// clients anyway.
 const MOST_TRIES: u32 = 20;
-/// The core answers earlier; an answer that is lost all the same must not end the scrub.
+/// Timeout for one chunk. The replication core always answers sooner, but a lost answer must not stall the scrub.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Chunks that wait to be looked at again.
+/// Maximum number of chunks queued for a retry.
 const MOST_AGAIN: usize = 256;
-/// A device on which clients completed more in a tick (50 ms) is busy.
+/// A device counts as busy if it completed more client requests than this in one tick (50 ms).
 const BUSY_IOS: u64 = 10;
-/// A busy device is scrubbed all the same, so often.
+/// A busy device still scrubs one chunk per this interval.
 const BUSY_WAIT: Duration = Duration::from_secs(2);
-/// Between two looks at what could not be read.
+/// Interval between rechecks of unreadable chunks.
 const LOOK_AGAIN: Duration = Duration::from_secs(600);
-/// How fast without an order.
+/// Bytes per second for rechecks while no pass is running.
 const USUAL_RATE: u64 = 8 << 20;
-/// Chunks that are remembered as unreadable; more are as bad.
+/// Maximum number of chunks tracked as unreadable; tracking more would not change the alarm.
 const MOST_UNREADABLE: usize = 4096;
 
-/// The part of a device in the scrub of its pool, as the MDM wants it.
+/// The MDM's order for this device's part in a scrub of its pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ScrubOrder {
-    /// Its number; rises.
+    /// The pass number, which only increases.
     pub(crate) pass: u64,
-    /// How fast each device does its part; 0: as it can.
+    /// The rate limit per device; 0 means unlimited.
     pub(crate) bytes_per_second: u64,
 }
 
-/// A chunk that the core looks at.
+/// A request to the replication core to check one chunk.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
     pg: PgId,
@@ -62,15 +63,15 @@ struct Asked {
     since: Time,
 }
 
-/// See the module.
+/// The scrub progress of one device.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
     order: Option<ScrubOrder>,
     done: BTreeSet<PgId>,
-    /// What is left of a group.
+    /// The PG being scrubbed and its remaining chunks.
     current: Option<(PgId, VecDeque<ChunkId>)>,
     asked: Option<Asked>,
-    /// To be looked at again, not before that time.
+    /// Chunks to retry, each with the earliest time.
     again: VecDeque<(Asked, Time)>,
     next_at: Time,
     last_at: Time,
@@ -85,19 +86,20 @@ pub(super) struct Scrub {
 }
 
 impl Scrub {
-    /// Something of this chunk cannot be read on any copy.
+    /// Records that a block of this chunk is unreadable on every replica.
     pub(super) fn cannot_read(&mut self, pg: PgId, chunk: ChunkId) {
         if self.unreadable.len() < MOST_UNREADABLE {
             self.unreadable.insert(chunk, pg);
         }
     }
 
-    /// What was lost came back from another copy.
+    /// Clears a chunk's unreadable mark, for example after a repair.
     pub(super) fn can_read(&mut self, chunk: ChunkId) {
         self.unreadable.remove(&chunk);
     }
 
-    /// Now and then one that could not be read: it may have been written again, or the other copy is back.
+    /// Periodically queues one unreadable chunk for a recheck: it may have been rewritten, or another replica may be
+    /// back.
     fn look_again(&mut self, now: Time) {
         if now.since(self.looked_again) < LOOK_AGAIN {
             return;
@@ -112,7 +114,7 @@ impl Scrub {
         }
     }
 
-    /// A new order begins anew; the rate may change within one.
+    /// Applies an order. A new pass number resets the progress; the rate may change within a pass.
     fn take(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
             let unreadable = std::mem::take(&mut self.unreadable);
@@ -121,7 +123,8 @@ impl Scrub {
         self.order = order;
     }
 
-    /// The groups have doubled. A half is done if the whole was; what is left of the present one is in both.
+    /// Adjusts the progress after a PG split. Children of a finished PG are finished; the current PG keeps only its own
+    /// chunks.
     pub(super) fn sorted(&mut self, into: Sorting, from: u32) {
         let done: Vec<PgId> = self.done.iter().flat_map(|pg| into.halves(*pg, from)).collect();
         self.done.extend(done);
@@ -136,7 +139,7 @@ impl Scrub {
         self.current.as_ref().map_or(0, |(_, left)| left.len()) + self.again.len() + usize::from(self.asked.is_some())
     }
 
-    /// The next chunk of the present group, or one that had to be come back to.
+    /// Returns a chunk whose retry is due, or else the next chunk of the current PG.
     fn pick(&mut self, now: Time) -> Option<Asked> {
         if let Some(place) = self.again.iter().position(|(_, at)| *at <= now) {
             return self.again.remove(place).map(|(asked, _)| Asked { since: now, ..asked });
@@ -158,7 +161,7 @@ impl Worker {
         self.scrub.take(order);
     }
 
-    /// Every tick, and when a chunk is done.
+    /// Starts checking the next chunk if one is due. Runs every tick.
     pub(super) fn scrub_next(&mut self) {
         let now = self.time();
         self.note_load();
@@ -176,7 +179,7 @@ impl Worker {
             if self.scrub.order.is_some() {
                 self.choose_group();
             }
-            // What seemed to differ is not looked at again once its volume is deleted.
+            // Skip the recheck of a suspected mismatch if the volume has been deleted.
             let picked = self.scrub.pick(now);
             if let Some(asked) = picked.filter(|asked| !asked.confirmed || self.is_wanted(asked.chunk)) {
                 (self.scrub.asked, self.scrub.last_at) = (Some(asked), now);
@@ -190,34 +193,34 @@ impl Worker {
         self.publish_scrub();
     }
 
-    /// Copies are filled, from here or here. That may take for ever (a policy is paused, a chunk cannot be read), so it
-    /// slows a scrub down and does not stop it.
+    /// Returns whether a resync from or to this device is running. A resync may never finish (paused policy, unreadable
+    /// chunk), so it only slows a scrub and does not stop it.
     fn is_filling(&self) -> bool {
         self.counters.pgs_joining.load(Ordering::Relaxed) > 0
             || self.counters.resync_left_bytes.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether clients kept the device busy since the last tick.
+    /// Records whether clients kept the device busy since the last tick.
     fn note_load(&mut self) {
         let completed = self.counters.completed.load(Ordering::Relaxed);
         self.scrub.busy = completed.saturating_sub(self.scrub.completed) > BUSY_IOS;
         self.scrub.completed = completed;
     }
 
-    /// Whether this device leads a group, so that it is looked at here, now or as soon as its epoch is open. By the map: cores
-    /// have no role while groups double.
+    /// Returns whether this device is the PG's primary and so must scrub it, now or once the epoch is open. Uses the
+    /// map, because replication cores have no role during a PG split.
     fn leads(&self, pg: PgId) -> bool {
         self.map.pgs.get(&pg).is_some_and(|config| config.primary == Some(self.own.device))
     }
 
-    /// Whether the volumes of a chunk's tree are there. While one is deleted its copies go at their own times, so they
-    /// differ, and nobody misses them.
+    /// Returns whether any volume still uses the chunk's tree. Replicas purge a deleted tree at their own pace, so
+    /// differences between them are expected and harmless.
     fn is_wanted(&self, chunk: ChunkId) -> bool {
         self.map.volumes.values().any(|volume| volume.vtree == chunk.vtree)
     }
 
-    /// When one group has been looked at, the next one that this device leads. One whose lead went elsewhere in the middle is
-    /// looked at there, whole, and here again if the lead comes back.
+    /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
+    /// scrubs all of it, and this device starts over if the role returns.
     fn choose_group(&mut self) {
         if let Some(pg) = self.scrub.current.as_ref().map(|(pg, _)| *pg).filter(|pg| !self.leads(*pg)) {
             self.scrub.current = None;
@@ -242,7 +245,7 @@ impl Worker {
         let Some(asked) = self.scrub.asked.take_if(|asked| (asked.pg, asked.chunk) == (pg, chunk)) else { return };
         let now = self.time();
         let again = Asked { tries: asked.tries + 1, ..asked };
-        // A chunk that was dropped with its volume meanwhile is nobody's any more.
+        // The chunk was purged with its volume meanwhile.
         if self.store.chunk(chunk).is_none() {
             self.scrub.can_read(chunk);
             return;
@@ -254,7 +257,7 @@ impl Worker {
                 tracing::warn!(%pg, device = %self.own.device, %chunk, "copies seem to differ; they are compared once more");
                 self.scrub.come_back(Asked { confirmed: true, ..again }, now.plus(SECOND_LOOK));
             }
-            // Whoever leads the group now looks at it.
+            // The PG's new primary scrubs the chunk.
             ScrubOutcome::Interrupted if !self.leads(pg) => {}
             ScrubOutcome::Interrupted => self.scrub.come_back(again, now.plus(SECOND_LOOK)),
             ScrubOutcome::Checked(found) => {
@@ -277,17 +280,17 @@ impl Worker {
         }
     }
 
-    /// Also with each map, before that is confirmed.
+    /// Publishes the scrub counters. Also called for each new map, before its revision is confirmed.
     pub(super) fn publish_scrub(&mut self) {
-        // A group that is led elsewhere by now is told of there. A new epoch of one that is led here changes nothing, nor that its
-        // core has no role while groups double.
+        // The new primary reports the unreadable chunks of a PG that has moved. A new epoch with the same primary
+        // changes nothing, nor does the core's lack of a role during a PG split.
         let Self { scrub, map, own, store, .. } = self;
         let leads = |config: &std::sync::Arc<pflex_proto::pg::PgConfig>| config.primary == Some(own.device);
         scrub.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(leads));
         let pass = scrub.order.map_or(0, |order| order.pass);
-        // Until the chunks are sorted as the map says: the group that this one is half of.
+        // Until the store has been split as the map says, look up the parent PG.
         let whole = |pg: PgId| store.sorting_of(pg.pool).map_or(pg, |known| was(pg, known.pg_count));
-        // By the map, not by roles: what beats say of it counts as of the map that they confirm.
+        // Use the map, not the cores' roles: a heartbeat's scrub status refers to the map revision that it confirms.
         let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg::PgConfig>)| {
             config.primary == Some(own.device) && !scrub.done.contains(&whole(*pg))
         };
@@ -302,8 +305,8 @@ impl Worker {
         counters.scrub_pass.store(pass, Ordering::Release);
     }
 
-    /// Reads a chunk whole, for this scrub or that of another copy. Version and checksums are of the same moment as the
-    /// bytes, whatever is written meanwhile.
+    /// Reads a whole chunk for a scrub, run by this device or by another replica. Version, checksums and data are from
+    /// the same instant, regardless of concurrent writes.
     pub(super) fn verify(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
         let (version, sums) = self.stored(chunk);
         let read = self.store.read(chunk, BlockRange::WHOLE);
@@ -316,12 +319,12 @@ impl Worker {
                 }
                 Err(_) => Fetched::Unsound { pg, round, chunk },
             };
-            // Nobody receives it when the loop has ended.
+            // The receiver is gone if the event loop has ended.
             drop(fetched.send(fetched_now));
         });
     }
 
-    /// Which blocks cannot be read, as of now.
+    /// Reads each block of a chunk separately to find the unreadable ones.
     pub(super) fn verify_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
         let (version, sums) = self.stored(chunk);
         let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
@@ -336,7 +339,7 @@ impl Worker {
             }
             let verified = VerifiedChunk { version, sums, bad };
             let found = Event::Verified { round, chunk, verified };
-            // Nobody receives it when the loop has ended.
+            // The receiver is gone if the event loop has ended.
             drop(fetched.send(Fetched::Found { pg, found }));
         });
     }
@@ -387,7 +390,7 @@ mod tests {
         assert!(scrub.done.is_empty());
     }
 
-    /// One chunk, whole, whose block 5 the disk has damaged.
+    /// Uses one fully written chunk whose block 5 is corrupt on disk.
     #[tokio::test]
     async fn every_block_is_read_and_what_is_unsound_is_named() {
         let verify = async {

@@ -1,4 +1,4 @@
-//! What this device holds of a placement group: the core that decides for it, and the store changes that the core waits for.
+//! This device's state for one PG: its replication core, and the store changes that the core is waiting for.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -15,14 +15,14 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) core: Pg<Payload>,
-    /// As last told to the core.
+    /// The configuration last passed to the replication core.
     pub(super) config: Option<Arc<PgConfig>>,
     pub(super) joiners: Vec<pflex_proto::ids::Member>,
-    /// Store changes on their way, with the core's number for each.
+    /// In-flight store changes, each with the replication core's ticket.
     pub(super) tickets: VecDeque<(store::Ticket, EffectTicket)>,
     pub(super) last_asked: store::Ticket,
     pub(super) durable: store::Ticket,
-    /// The store refused a change; nothing more is asked of it for this group until the core has cleared that (S4).
+    /// The store refused a change. No further changes of this PG are submitted until the core clears the failure (S4).
     pub(super) failed: bool,
     pub(super) last_core: EffectTicket,
     pub(super) journal: JournalSpans,
@@ -43,12 +43,12 @@ impl Slot {
         }
     }
 
-    /// That of a group split off this one, of which everything is durable.
+    /// Returns the slot of a child PG split off this one. All of this PG's changes must be durable.
     pub(super) fn half(&self, core: Pg<Payload>) -> Self {
         Self { failed: self.failed, ..Self::new(core) }
     }
 
-    /// The store made a prefix durable: the core's number for it, if that is news.
+    /// Records that store changes up to `through` are durable. Returns the core's newest durable ticket if it advanced.
     pub(super) fn durable(&mut self, through: store::Ticket) -> Option<EffectTicket> {
         self.durable = self.durable.max(through);
         let mut reached = None;
@@ -59,7 +59,7 @@ impl Slot {
         reached
     }
 
-    /// Nothing that is on its way will be reported durable; the first one that failed.
+    /// Marks all in-flight changes as failed. Returns the core's ticket for the first of them.
     pub(super) fn fail(&mut self) -> EffectTicket {
         self.failed = true;
         let first = self.tickets.front().map_or(EffectTicket(self.last_core.0 + 1), |(_, core)| *core);

@@ -1,10 +1,11 @@
-//! The placement groups of this device's pool double (S25): its chunks are sorted anew before any newer configuration is acted in.
+//! PG split (S25): when the pool's PG count grows, the store reassigns its chunks before any newer configuration takes
+//! effect.
 //!
-//! The map brings the larger count and the next epochs of all groups at once. Until the running checkpoint is over and no change
-//! waits for one the groups go on as before, as they would had the map come later ([`Unsorted`]). Then the cores leave their
-//! roles, and when what they asked for is durable the loop waits for one small commit, in which the store sorts. Each half of a
-//! group goes on from what the whole one knew. Only then the configurations are taken in: an old primary has stopped, and what is
-//! in the new ones is looked for in the right group.
+//! One map brings the larger count and the next epoch of every PG. Until the running checkpoint is over and no change
+//! waits for one, the PGs carry on as if the map had arrived later ([`Unsorted`]). Then the replication cores give up
+//! their roles. Once their changes are durable, the event loop waits for one small commit in which the store splits.
+//! Each child PG inherits its parent's state. Only then are the new configurations applied: the old primary has
+//! stopped, and every chunk is found in the right PG.
 
 use std::collections::BTreeSet;
 
@@ -14,54 +15,54 @@ use pflex_proto::ids::PgId;
 use super::{slot::Slot, worker::Worker};
 use crate::store::Sorting;
 
-/// What a map says of how the chunks are sorted.
+/// How the map's PG count compares with the store's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Due {
-    /// They are sorted so.
+    /// The counts match.
     Nothing,
-    /// There are more groups now.
+    /// The map has more PGs, so the store must split.
     Sort(Sorting),
-    /// There are fewer: it is of before the doubling, or of before a restore from backup that has not heard of it (S19).
+    /// The map has fewer PGs: it predates the split, or comes from a restored backup that does (S19).
     OldMap,
 }
 
-/// Checkpoints that are done before the groups pause for a sorting although changes still wait: the one that runs when it becomes
-/// due, and one that those who waited then may need. Each takes a slow disk a second or more, and the copies of devices that are
-/// faster wait for this one.
+/// Checkpoints to wait for before the PGs pause for a split even though changes are still waiting: the one that is
+/// running, and one that the changes waiting then may need. Each takes a second or more on a slow disk, and replicas on
+/// faster devices wait for this one.
 const PATIENT_ROUNDS: u64 = 2;
 
-/// A sorting that is due.
+/// A pending PG split.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Unsorted {
     into: Sorting,
-    /// The groups pause when so many checkpoints are done, at the latest.
+    /// The checkpoint count at which the PGs pause at the latest.
     by_round: u64,
-    /// The groups are paused.
+    /// The PGs are paused.
     paused: bool,
 }
 
 impl Unsorted {
-    /// Whether the groups pause.
+    /// Returns whether the PGs should pause now.
     const fn is_due(&self, quiet: bool, rounds: u64) -> bool {
         quiet || rounds >= self.by_round
     }
 }
 
 impl Worker {
-    /// Sorts as soon as that takes no longer than one commit; what is due already goes on from where it is.
+    /// Schedules a split for when it will take only one commit. A split that was already `waiting` keeps its progress.
     pub(super) fn sort_soon(&mut self, into: Sorting, waiting: Option<Unsorted>) {
         let by_round = self.store.stats().checkpoints + PATIENT_ROUNDS;
         self.unsorted = Some(Unsorted { into, ..waiting.unwrap_or(Unsorted { into, by_round, paused: false }) });
         self.store.expect_sort(true);
     }
 
-    /// Nothing is to be sorted by the newest map; what was to be by the last one.
+    /// Cancels the pending split and returns it.
     pub(super) fn no_sort(&mut self) -> Option<Unsorted> {
         self.store.expect_sort(false);
         self.unsorted.take()
     }
 
-    /// Every turn of the loop. A device whose store has failed is opened anew, and sorts then.
+    /// Advances a pending split. Runs in every loop iteration. A failed store is split after the device is reopened.
     pub(super) async fn sort_if_ready(&mut self) {
         let Some(unsorted) = self.unsorted.filter(|_| self.store.poison().is_none()) else { return };
         if !unsorted.paused {
@@ -79,12 +80,13 @@ impl Worker {
         }
     }
 
-    /// Between two roles no chunk can be looked at.
+    /// Returns whether the PGs are paused for a split, during which no chunk can be scrubbed.
     pub(super) fn is_paused(&self) -> bool {
         self.unsorted.is_some_and(|unsorted| unsorted.paused)
     }
 
-    /// Of the pool that the device is in, and of those that it was in while it has copies of theirs: it may be given back.
+    /// Compares PG counts for the device's pool, and for former pools whose replicas it still stores, since it may
+    /// rejoin them.
     pub(super) fn due_sorting(&self) -> Due {
         let said = |pool: &PoolInfo| Sorting { pool: pool.id, pg_count: pool.pg_count };
         let others = self
@@ -104,8 +106,8 @@ impl Worker {
         }
     }
 
-    /// Ends the roles of all groups: nothing may be on its way when the chunks are sorted. Nor is a configuration of before acted
-    /// in afterwards, by what is only half of the group by then.
+    /// Ends the roles of all PGs, because nothing may be in flight during the split. Also discards pre-split
+    /// configurations that are still being persisted: a child PG must not act in its parent's.
     fn pause_groups(&mut self) {
         self.memory.withdraw();
         let mut effects = Vec::new();
@@ -124,19 +126,19 @@ impl Worker {
         }
     }
 
-    /// Sorts, and goes on with the map that brought the larger count.
+    /// Splits the store, then continues with the map that brought the larger PG count.
     async fn sort(&mut self, into: Sorting) {
         let known = self.store.sorting_of(into.pool);
-        // These are no halves, whatever they are: they keep what they know.
+        // PGs that already exist here are not children of this split, and keep their own state.
         let whole: BTreeSet<PgId> = self.store.groups().chain(self.memory.rows().map(|(pg, _)| pg)).collect();
-        // Before it was told it had as many groups as the pool was made with.
+        // A store without a recorded PG count has the count that the pool was created with.
         let first = self.map.pools.get(&into.pool).map_or(into.pg_count, |pool| pool.first_pg_count);
         let from = known.map_or(first, |known| known.pg_count);
         let configs = self.memory.halves(into, from);
         let (begun, chunks) = (std::time::Instant::now(), self.store.stats().chunks);
         match self.store.sort(into, from, &configs).await {
             Ok(durable) => self.on_durable(Ok(durable)),
-            // The groups stay paused; the device is out of service.
+            // The PGs stay paused, and the device is out of service.
             Err(poison) => return self.on_durable(Err(poison)),
         }
         self.decide();
@@ -167,7 +169,7 @@ impl Worker {
     }
 
     fn split(&mut self, pg: PgId, half: PgId, into: Sorting) {
-        // Made by a message of a primary that was sooner.
+        // The child's slot may exist already, created by a message from a primary that split earlier.
         let earlier = self.slots.remove(&half);
         let split_off = self.slots.get_mut(&pg).map(|whole| {
             let core = whole.core.split_off(half, |chunk| into.group_of(pg, chunk) == half);
@@ -181,8 +183,8 @@ impl Worker {
         if let Some(Slot { core, .. }) = earlier {
             self.slot(half).core.hears(core);
         }
-        // Half a copy makes two halves of one: what has no row is on its way out. So is one of which nothing is left but what its
-        // core knows, until that is told so.
+        // A partially deleted replica splits into partially deleted children, which have no row. This includes a parent
+        // whose data is all gone but whose replication core has not been told yet.
         if !self.memory.has_row(half) && (self.store.report(half).is_some() || self.departed.withholds(pg)) {
             self.departed.is_rest(half);
         }
@@ -190,7 +192,7 @@ impl Worker {
 }
 
 impl super::memory::Memory {
-    /// What is remembered of groups, for the halves that they become.
+    /// Returns configuration rows for the new child PGs, copied from their parents.
     fn halves(&self, into: Sorting, from: u32) -> Vec<(PgId, crate::store::RememberedConfig)> {
         let wholes = self.rows().filter_map(|(pg, _)| Some((pg, self.known(pg)?)));
         let halves = wholes.flat_map(|(pg, known)| into.halves(pg, from).map(move |half| (half, known.clone())));
@@ -238,7 +240,7 @@ mod tests {
         }
     }
 
-    /// Group 1 has chunks here and no row: half a copy, on its way out. Group 0 is whole, in epoch 3.
+    /// Returns a disk on which PG 0 is complete, in epoch 3, and PG 1 is partially deleted: it has chunks but no row.
     async fn disk() -> (Arc<crate::device::MemoryDevice>, Arc<crate::store::MemoryMeta>) {
         let (device, meta) = testing::disk();
         let config = StoreConfig::new(testing::CLUSTER, SdsId(1));
@@ -261,7 +263,7 @@ mod tests {
         (device, meta)
     }
 
-    /// All groups are in sync on devices 1 and 2 in this epoch, led by device 1.
+    /// Returns a map in which all PGs are in sync on devices 1 and 2 in this epoch, with device 1 as primary.
     fn map(count: u32, epoch: u64, own: Member) -> ClusterMap {
         let member = |device: u32, incarnation| pb::Member { device_id: device, sds_id: device, incarnation };
         let group = |index| pb::Pg {
@@ -290,7 +292,7 @@ mod tests {
     async fn take(worker: &mut Worker, map: ClusterMap) {
         worker.on_map(Arc::new(map));
         worker.sort_if_ready().await;
-        // The disk in memory has it at once.
+        // The in-memory disk commits at once.
         worker.on_remembered(Ok(()));
         worker.decide();
     }
@@ -310,7 +312,7 @@ mod tests {
                 "it learned how many there were"
             );
             assert!(matches!(worker.slots[&pg(0)].core.status().role, RoleName::Opening { .. }));
-            // A primary that was sooner speaks of a group that nobody here has heard of.
+            // A primary that split earlier sends a message for a PG that is still unknown here.
             let from = Member { device: DeviceId(2), sds: SdsId(2), incarnation: Incarnation(1) };
             let early = Message { from, to: own, pg: pg(2), epoch: Epoch(5), body: Body::Collect { round: Round(1) } };
             worker.slot(pg(2));
@@ -340,10 +342,10 @@ mod tests {
                 let known = worker.store.operations(pg(index));
                 assert_eq!(known.entries.iter().map(|entry| entry.chunk.index.0).collect::<Vec<_>>(), here);
             }
-            // A map of before whose rows are on their way when the groups double goes to no core.
+            // A pre-split map whose rows are still being persisted at the time of the split reaches no core.
             worker.on_map(Arc::new(map(8, 7, own)));
             worker.on_map(Arc::new(map(16, 8, own)));
-            // Nothing is left in the store of group 1, and its core does not know that yet.
+            // The store has nothing left of PG 1, and its core does not know that yet.
             worker.slot(pg(1));
             while worker.store.report(pg(1)).is_some() {
                 worker.store.drop_some(pg(1), 100).unwrap();
@@ -362,7 +364,7 @@ mod tests {
             worker.decide();
             assert_eq!(worker.slots[&pg(0)].core.status().epoch, Epoch(8));
             assert!(worker.departed.withholds(pg(9)), "half of what is gone is gone");
-            // An older map, of before.
+            // A map with the PG count from before the split.
             assert_eq!(worker.counters.trouble(), None);
             take(&mut worker, map(4, 9, own)).await;
             assert_eq!(worker.slots[&pg(0)].core.status().epoch, Epoch(8), "nothing of it is followed");
@@ -410,7 +412,7 @@ mod tests {
             assert_eq!(count(&worker), Some(2));
             assert!(matches!(role(&worker), RoleName::Opening { .. }), "the group goes on");
             assert_eq!(worker.slots[&pg(0)].core.status().epoch, Epoch(4));
-            // A newer map of the same count takes nothing back, and is not acted in either.
+            // A newer map with the same count neither cancels the split nor takes effect.
             worker.on_map(Arc::new(map(8, 6, own)));
 
             delay(OpKind::WriteDurable);

@@ -1,4 +1,4 @@
-//! Spans of what a device does for the requests of clients. Without a collector there are none, and they cost nothing.
+//! Tracing spans for a device's work on client requests. Without a collector no spans are created, at no cost.
 
 use std::collections::VecDeque;
 
@@ -14,10 +14,10 @@ use pflex_proto::{
 use super::pending::{Asks, Pending};
 use crate::replication::EffectTicket;
 
-/// A request until its answer.
+/// The span of a request, from arrival to reply.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RequestSpan {
-    /// That of the client, which is passed on if nothing is sent from here.
+    /// The client's trace context, which is forwarded if this server exports no spans itself.
     arrived: Option<Context>,
     own: Option<Started>,
 }
@@ -27,12 +27,12 @@ impl RequestSpan {
         Self { arrived: frame.trace, own: trace::is_on().then(|| Started::server(frame.trace)) }
     }
 
-    /// What the copies are told.
+    /// Returns the trace context to forward to the other replicas.
     pub(super) fn passed_on(&self) -> Option<TraceBytes> {
         self.own.as_ref().map(Started::context).or(self.arrived).map(Context::to_bytes)
     }
 
-    /// It is answered. `refusal` says why, if it was not done; it is asked for only if there is a span.
+    /// Ends the span. `refusal` returns the reason if the request failed, and is called only if there is a span.
     pub(super) fn end(self, device: DeviceId, request: &Pending, refusal: impl FnOnce() -> Option<String>) {
         let Some(span) = self.own else { return };
         span.end(refusal(), || {
@@ -48,32 +48,32 @@ impl RequestSpan {
     }
 }
 
-/// The writes of one group that the journal does not have yet.
+/// The spans of one PG's writes that are not yet durable in the journal.
 #[derive(Debug, Default)]
 pub(super) struct JournalSpans {
     under_way: VecDeque<(EffectTicket, Started)>,
 }
 
 impl JournalSpans {
-    /// A write for this request is about to be given to the store.
+    /// Starts the span of a traced write that is about to be submitted to the store.
     pub(super) fn begin(trace: Option<TraceBytes>) -> Option<Started> {
         let request = trace.filter(|_| trace::is_on()).and_then(|trace| Context::from_bytes(&trace))?;
         Some(Started::within(request, Kind::Internal))
     }
 
-    /// The store has taken it.
+    /// Tracks the span of a write that was submitted to the store.
     pub(super) fn push(&mut self, ticket: EffectTicket, span: Option<Started>) {
         self.under_way.extend(span.map(|span| (ticket, span)));
     }
 
-    /// All up to this one are durable.
+    /// Ends the spans of all writes up to `through`, which are durable.
     pub(super) fn durable(&mut self, through: EffectTicket, device: DeviceId, pg: PgId) {
         while let Some((_, span)) = self.under_way.pop_front_if(|(ticket, _)| *ticket <= through) {
             end_journal(span, None, device, pg);
         }
     }
 
-    /// None of them will be.
+    /// Ends all spans as failed.
     pub(super) fn fail(&mut self, device: DeviceId, pg: PgId) {
         for (_, span) in self.under_way.drain(..) {
             end_journal(span, Some("the copy cannot apply it".to_owned()), device, pg);

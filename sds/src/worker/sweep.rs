@@ -1,4 +1,4 @@
-//! Frees the space of what nobody needs any more: of deleted volumes ([`super::orphans`]), and of copies that lost their place
+//! Garbage collection: frees the space of deleted volumes ([`super::orphans`]) and of stale replicas
 //! ([`super::departed`]).
 
 use pflex_common::clock::MonotonicTime;
@@ -9,7 +9,7 @@ use super::{
 };
 
 impl Worker {
-    /// Looks for what deleted volumes left behind.
+    /// Scans for the data of deleted volumes, and drops their operation ids and sessions.
     pub(super) fn sweep(&mut self, now: MonotonicTime) {
         let kept = self.orphans.keeps();
         self.orphans.sweep(now, &self.map, &self.store.vtrees());
@@ -27,9 +27,11 @@ impl Worker {
         self.sessions.forget_volumes(&deleted);
     }
 
-    /// Frees some space of deleted volumes and of copies that lost their place, unless changes wait for the journal already.
+    /// Deletes one batch of chunks of a deleted volume or a stale replica, unless changes are already waiting for
+    /// journal space.
     pub(super) fn purge(&mut self) {
-        // Nor while the chunks are to be sorted: a group of which nothing is left would take a configuration of after it.
+        // Also wait during a PG split: a PG whose deletion completed would receive a post-split configuration too
+        // early.
         if self.store.stats().waiting_changes > 0 || self.store.poison().is_some() || self.unsorted.is_some() {
             return;
         }

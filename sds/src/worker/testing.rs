@@ -1,4 +1,4 @@
-//! A real data thread on a device in memory, for tests of those who use its handle.
+//! A real data thread on an in-memory device, for tests of code that uses its handle.
 
 use std::sync::Arc;
 
@@ -15,17 +15,17 @@ use crate::{
 /// The cluster of these tests.
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 
-/// A disk of SDS 1 of 16 units with its metadata, formatted.
+/// Returns a formatted 16-unit disk of SDS 1, with its metadata.
 pub(crate) fn disk() -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     disk_of(1)
 }
 
-/// The same of SDS `n`.
+/// Returns a formatted 16-unit disk of SDS `n`.
 pub(super) fn disk_of(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     disk_with(n, 16)
 }
 
-/// The same of another size.
+/// Returns a formatted disk of SDS `n` with `units` units.
 pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let cluster = CLUSTER;
     let geometry = Geometry { units, ..Geometry::divide(1 << 30, 0).unwrap() };
@@ -36,24 +36,24 @@ pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta
     (device, meta)
 }
 
-/// Device 1 of SDS 1, formatted and opened.
+/// Formats device 1 of SDS 1 and starts its data thread.
 pub(crate) fn device() -> (DeviceHandle, mpsc::Receiver<Report>) {
     let (device, meta) = disk();
     open(device, &meta)
 }
 
-/// Device 1 of SDS 1 on such a disk.
+/// Starts the data thread of device 1 of SDS 1 on an existing disk.
 pub(crate) fn open(device: Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (DeviceHandle, mpsc::Receiver<Report>) {
     let (config, queue) = config(device, meta);
     (spawn(config).unwrap(), queue)
 }
 
-/// What its data thread is made of.
+/// Opens the store and returns the data thread configuration for device 1 of SDS 1.
 pub(super) fn config(device: Arc<dyn Device>, meta: &Arc<MemoryMeta>) -> (WorkerConfig, mpsc::Receiver<Report>) {
     config_of(1, device, meta)
 }
 
-/// The same for device `n` of SDS `n`.
+/// Like `config`, for device `n` of SDS `n`.
 pub(super) fn config_of(
     n: u8,
     device: Arc<dyn Device>,

@@ -20,25 +20,26 @@ use super::{
 };
 use crate::store::{OpenReport, Store};
 
-/// A device that was opened and registered.
+/// The inputs of a data thread: a device that has been opened and registered.
 pub(crate) struct WorkerConfig {
     pub(crate) cluster: ClusterId,
     pub(crate) own: Member,
     pub(crate) store: Store,
     pub(crate) opened: OpenReport,
-    /// When the device was opened: what it granted before is forgotten and waited out (S6).
+    /// When the device was opened. Leases granted before then are unknown, and must be waited out (S6).
     pub(crate) opened_at: MonotonicTime,
     /// The revision of the map that has this registration.
     pub(crate) registered: Revision,
-    /// How long a copy that lost its place is kept.
+    /// How long a stale replica is kept.
     pub(crate) departed_grace: Duration,
-    /// How long the thread looks for the next event before it sleeps.
+    /// How long the thread polls for the next event before it sleeps.
     pub(crate) busy_poll: Duration,
     pub(crate) reports: mpsc::Sender<Report>,
 }
 
-/// A data thread that panicked has left its groups between two states, and nobody would notice: its beats would go on.
-/// The process ends instead, the MDM moves the groups, and a new start recovers from the journal.
+/// Aborts the process if the data thread panics. Its PGs would be left in an inconsistent state while heartbeats
+/// continue, so the failure would go unnoticed. After the abort the MDM fails the PGs over, and a restart recovers from
+/// the journal.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
@@ -53,7 +54,7 @@ impl Drop for AbortOnPanic {
 /// Starts the thread. It ends with `Command::Stop` or when the handle and all its clones are gone.
 ///
 /// # Errors
-/// When the system gives no thread or runtime.
+/// If the thread or its runtime cannot be created.
 pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
     let (commands, receiver) = mpsc::channel(MAX_COMMANDS);
     let counters = Arc::new(DeviceCounters::new(config.store.meter()));
@@ -66,7 +67,8 @@ pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
             Err(error) => return drop(started.send(Err(error))),
         };
         drop(started.send(Ok(())));
-        // As a task, not as the runtime's main future: each wake-up of that would cost a look at the sockets.
+        // Run as a task, not as the runtime's main future, because each wake-up of that would cost a poll of the
+        // sockets.
         let worker = runtime.spawn_local(async move {
             if let Err(error) = config.store.use_uring() {
                 tracing::info!(device = %own.device, %error, "io_uring is not available; threads do all disk IO");

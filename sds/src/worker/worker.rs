@@ -1,4 +1,5 @@
-//! The loop: pick an event, change the state, let the cores decide, carry effects out, flush.
+//! The event loop: take an event, update the state, run the replication cores, execute their effects, flush the
+//! sockets.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -54,14 +55,14 @@ use crate::{
     store::{self, MetaError, PgReport, Store},
 };
 
-/// Frames taken before the loop looks at anything else.
+/// Maximum number of frames processed before the loop checks its other sources.
 const BATCH: usize = 64;
-/// Between two looks for copies that have lost their place.
+/// Interval between scans for stale replicas, and other housekeeping.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How often token uses go to the MDM.
 const USES_EVERY: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// All state of one device's data thread.
 pub(super) struct Worker {
     pub(super) cluster: ClusterId,
     pub(super) own: Member,
@@ -75,7 +76,7 @@ pub(super) struct Worker {
     pub(super) sessions: Sessions,
     pub(super) pending: PendingRequests,
     pub(super) map: Arc<ClusterMap>,
-    /// Of volumes with layers, as the cores were told last.
+    /// The trees of layered volumes, as last passed to the replication cores.
     pub(super) trees: Arc<Trees>,
     pub(super) known_trees: KnownTrees,
     pub(super) heads: Heads,
@@ -84,7 +85,7 @@ pub(super) struct Worker {
     pub(super) merging: Merging,
     pub(super) census: Census,
     pub(super) moves: Moves,
-    /// In the simulator it has the time, and takes what is sent to other copies.
+    /// In the simulator, supplies the time and captures messages to other replicas.
     #[cfg(test)]
     pub(super) tap: Option<super::sim::Tap>,
     pub(super) log_time: LogTimeFollower,
@@ -92,7 +93,7 @@ pub(super) struct Worker {
     pub(super) accounts: Accounts,
     pub(super) counters: Arc<DeviceCounters>,
     pub(super) reports: mpsc::Sender<Report>,
-    /// One for each store read in flight, and those are bounded by the cores.
+    /// Unbounded, but has one message per store read in flight, and the replication cores limit those.
     pub(super) fetched: mpsc::UnboundedSender<Fetched>,
     pub(super) renewal: Renewal,
     pub(super) orphans: Orphans,
@@ -100,9 +101,9 @@ pub(super) struct Worker {
     pub(super) departed: Departed,
     pub(super) resync: Resync,
     pub(super) scrub: Scrub,
-    /// The groups of the pool have doubled, and the chunks are not sorted yet.
+    /// A pending PG split: the pool's PG count has grown, and the store has not been split yet.
     pub(super) unsorted: Option<Unsorted>,
-    /// One for each row that is being deleted.
+    /// Unbounded, but has one message per configuration row being deleted.
     pub(super) forgotten: mpsc::UnboundedSender<(PgId, Result<(), MetaError>)>,
     lanes: Lanes,
     polling: Polling,
@@ -111,14 +112,14 @@ pub(super) struct Worker {
     last_look: MonotonicTime,
 }
 
-/// The receiving ends.
+/// The receiving ends of the event loop's channels.
 struct Lanes {
     commands: mpsc::Receiver<Command>,
     incoming: Inboxes,
     fetched: mpsc::UnboundedReceiver<Fetched>,
     links: mpsc::Receiver<LinkUp>,
     refused: mpsc::Receiver<Member>,
-    /// One for each map with changes, and those come one after the other.
+    /// Unbounded, but has one message per map with changes, and maps arrive one at a time.
     remembered: mpsc::UnboundedReceiver<Result<(), MetaError>>,
     forgotten: mpsc::UnboundedReceiver<(PgId, Result<(), MetaError>)>,
 }
@@ -188,7 +189,7 @@ impl Worker {
         }
     }
 
-    /// Until told to stop.
+    /// Runs the event loop until told to stop.
     pub(super) async fn run(mut self) {
         let mut tick = tokio::time::interval(limits::TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -248,7 +249,7 @@ impl Worker {
             tracing::error!(device = %self.own.device, error = %poison, "the device was not closed cleanly");
         }
         if let Some(done) = done {
-            // Whoever asked may have given up waiting.
+            // The caller may have stopped waiting.
             let _ = done.send(());
         }
     }
@@ -299,15 +300,15 @@ impl Worker {
                     self.close(id);
                 }
             }
-            // Decide at once: a session opened by one frame admits the next.
+            // Run the cores after each frame: a session opened by one frame admits the next.
             self.decide();
         }
     }
 
     fn on_frame(&mut self, id: ConnectionId, frame: Frame) {
-        // Frames of a connection that was closed here meanwhile are as lost as those still in the socket.
+        // Drop frames of a connection that was closed locally meanwhile, like those still in its socket.
         let Some(party) = self.connections.get(id).map(|connection| connection.party) else { return };
-        // Leases are renewed on an idle device, too.
+        // Leases are renewed on an idle device too, so they must not trigger busy polling.
         if !matches!(party, Party::Lease(_)) {
             self.polling.note_event();
         }
@@ -350,7 +351,7 @@ impl Worker {
         self.publish();
     }
 
-    /// S20: a write that still waits to be ordered when its token has expired is not ordered any more.
+    /// Cancels unordered writes whose token has expired (S20).
     fn discard_expired(&mut self) {
         let Some(log_time) = self.log_time.now(MonotonicTime::now()) else { return };
         let expired = |pending: &Pending| {
@@ -360,7 +361,7 @@ impl Worker {
         self.cancel(expired);
     }
 
-    /// After every event: decide until nothing is left to decide, then let the sockets have what is queued.
+    /// Runs the cores until no events are left, then flushes the sockets. Called after every event.
     pub(super) fn settle(&mut self) {
         self.decide();
         self.advance_cuts();
@@ -388,23 +389,23 @@ impl Worker {
         }
     }
 
-    /// Units that a client's write leaves alone.
+    /// Returns how many units a client write must leave free.
     pub(super) fn kept_from_clients(&self, may_use_spare: bool) -> usize {
         if may_use_spare { self.spare_units() / 2 } else { self.spare_units() }
     }
 
-    /// What clients do not get of this device.
+    /// Returns how many of this device's units are withheld from clients.
     pub(super) fn spare_units(&self) -> usize {
         self.resync.spare_units(self.store.stats().units_total)
     }
 
-    /// Lets groups copy their next chunks to those who fill copies, as far as the policy allows now.
+    /// Grants resync permits to PGs as far as the rebuild policy allows.
     fn fill_copies(&mut self) {
         let now = self.time();
         while let Some(pg) = self.resync.grant(now) {
             self.events.push_back((pg, Event::SyncPermit));
             self.decide();
-            // Requests that wait go before the next one.
+            // Waiting client requests take priority over the next chunk.
             if !self.lanes.incoming.clients.is_empty() {
                 return;
             }
@@ -450,7 +451,7 @@ impl Worker {
         self.events.extend(events);
     }
 
-    /// The device of a replica as the map knows it.
+    /// Returns a device's SDS and incarnation according to the map.
     pub(super) fn member_of(&self, device: DeviceId) -> Option<Member> {
         let info = self.map.devices.get(&device)?;
         Some(Member { device, sds: info.sds, incarnation: info.incarnation })

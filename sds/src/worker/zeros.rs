@@ -1,7 +1,7 @@
-//! Which chunks of a range are zeros already (S13): zeroing them would change nothing, so a client need not ask for it.
+//! Tells a client which chunks of a range are already zeros (S13), so that it need not send writes to zero them.
 //!
-//! One question for all chunks that this device leads, answered at once from memory. It changes nothing and is answered by the
-//! rules of a read, so it needs no place in an order, and may come twice or late.
+//! One query covers all chunks whose primary is this device, and is answered at once from memory. It changes nothing
+//! and follows the rules of a read, so it needs no ordering and may be duplicated or late.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -33,7 +33,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Those of so many chunks, the admitted one first, that this device leads and that are zeros.
+    /// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.
     fn zeros(&mut self, io: &IoHeader, chunks: u32, authority: &Authority) -> Result<ZerosReply, Refused> {
         let last = chunks.checked_sub(1).and_then(|more| io.chunk.index.0.checked_add(more.into()));
         let Some(last) = last.filter(|_| chunks <= MAX_ZEROS_CHUNKS) else {
@@ -43,15 +43,16 @@ impl Worker {
         let now = Surroundings { map: &map, heard: self.surroundings().heard };
         let volume = authority.is_in_force(now)?;
         let chunk = |index| ChunkId { index: ChunkIndex(index), ..io.chunk };
-        // What lies between two chunks that the token allows, it allows too. The last one of a volume may end early.
+        // A token that allows the first and last chunk allows those between. A volume's last chunk may be partial, so
+        // check one byte.
         let pg = self.map.pg_of(volume, ChunkIndex(last)).unwrap_or(io.pg);
         authority.allows(&IoHeader { chunk: chunk(last), pg, offset: 0, length: 1, ..*io }, Intent::Write, now)?;
         let mut reply = ZerosReply::default();
-        // The tables of a store that has failed are ahead of its disk: they say nothing.
+        // A failed store's tables are ahead of its disk and cannot be trusted.
         if self.store.poison().is_some() {
             return Ok(reply);
         }
-        // What would have to wait is not known to be zeros: its writes are sent, and wait.
+        // If writes to the range are being held, report no zeros: the client then sends the writes, and they wait.
         let whole_last = IoHeader { chunk: chunk(last), offset: 0, length: CHUNK_SIZE, ..*io };
         let Some(head) = self.head_for(&whole_last, true) else { return Ok(reply) };
         let has_data = |place| match &head.view {
@@ -96,7 +97,7 @@ mod tests {
 
     const PG: PgId = PgId { pool: PoolId(1), index: pflex_proto::ids::PgIndex(0) };
 
-    /// A device that is the only copy of the test's volume of 8 chunks.
+    /// Returns a worker that holds the only replica of the test's 8-chunk volume.
     fn worker() -> Worker {
         let (device, meta) = testing::disk();
         let (config, _reports) = testing::config(device, &meta);
@@ -120,7 +121,7 @@ mod tests {
             to_activate: false,
         };
         worker.events.push_back((PG, Event::Config { config, joiners: Vec::new() }));
-        // Long after any lease that an earlier life may have granted.
+        // Long after any lease of an earlier incarnation has expired.
         let (now, mut effects) = (worker.time().plus(Duration::from_secs(60)), Vec::new());
         while let Some((pg, event)) = worker.events.pop_front() {
             let core = &mut worker.slots.get_mut(&pg).unwrap().core;

@@ -1,7 +1,8 @@
-//! Places with layers, between the core and the store: what copies compare by living layers, and what they send one another (L10,
-//! L11). Places of trees without layers never come here.
+//! Glue between replication core and store for layered chunk stacks: compares replicas by live layer and builds the
+//! images that they exchange (L10, L11). Trees without layers never use this module.
 //!
-//! A living layer is read as a volume would see it that stands on nothing, so it does not matter what a copy has merged.
+//! A live layer is read in isolation, as if nothing were below it, so the result does not depend on what a replica has
+//! merged.
 
 use std::sync::Arc;
 
@@ -21,10 +22,10 @@ use crate::{
     store::{BlockRange, LayerRun, Read, Run, Store},
 };
 
-/// Blocks with data in one image: a mebibyte, as for a place without layers.
+/// Maximum number of data blocks in one image: 1 MiB, as for a chunk without layers.
 const MOST_DATA: u16 = BLOCKS_PER_CHUNK as u16;
 
-/// What a layer says of neighbouring blocks in which another copy differs.
+/// A run of blocks in one layer where another replica differs, and what the local layer holds there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Differs {
     layer: LayerId,
@@ -39,7 +40,7 @@ enum Says {
     Nothing,
 }
 
-/// A search for blocks that cannot be read, layer by layer: all of a place at once may be 127 MiB.
+/// A search for unreadable blocks. It reads one layer at a time, because a whole chunk stack may hold 127 MiB.
 #[derive(Debug)]
 pub(super) struct Search {
     pg: PgId,
@@ -49,15 +50,15 @@ pub(super) struct Search {
     range: BlockRange,
     left: Vec<LayerId>,
     bad: Vec<LayerBlock>,
-    /// A read of the whole range of the last layer has failed.
+    /// Reading the current layer's whole range failed, so the layer is being read block by block.
     by_block: bool,
     version: Option<Version>,
-    /// For a scrub; none: for a repair.
+    /// The checksums to return for a scrub; `None` for a repair.
     sums: Option<Sums>,
 }
 
 impl Worker {
-    /// What the copy here has of a place.
+    /// Returns the local checksums of a chunk stack, by live layer if `tree` is given.
     pub(super) fn sums(&self, place: ChunkId, tree: Option<Arc<Tree>>) -> Sums {
         match tree {
             None => Sums::Plain(self.store.checksums(place).map(|sums| sums.blocks).unwrap_or_default()),
@@ -68,7 +69,7 @@ impl Worker {
         }
     }
 
-    /// Reads in what another copy differs, from the lowest layer on, and as much as one message has.
+    /// Reads the blocks in which another replica differs, lowest layer first, up to the size of one message.
     pub(super) fn read_layered_difference(
         &mut self,
         pg: PgId,
@@ -87,13 +88,13 @@ impl Worker {
             let runs = read_runs(parts).await;
             let image = runs.map(|runs| ChunkImage { version, tree: Some(tree), runs, more });
             let found = Event::DifferenceRead { round, chunk, image };
-            // Nobody receives it when the loop has ended.
+            // The receiver is gone if the event loop has ended.
             drop(fetched.send(Fetched::Found { pg, found }));
         });
     }
 
-    /// Looks for blocks of a range that cannot be read, in every living layer. `verifies`: for a scrub, which wants to know what is
-    /// there as well.
+    /// Searches `range` for unreadable blocks in every live layer. `verifies` is set for a scrub, which also needs the
+    /// checksums.
     pub(super) fn search_layers(
         &mut self,
         pg: PgId,
@@ -110,7 +111,7 @@ impl Worker {
         self.search_next(Box::new(Search { pg, round, chunk, tree, range, left, bad, by_block, version, sums }));
     }
 
-    /// The next layer, or the answer.
+    /// Searches the next layer, or delivers the result if none is left.
     pub(super) fn search_next(&mut self, mut search: Box<Search>) {
         let Some(layer) = search.left.last().copied() else {
             let Search { pg, round, chunk, bad, version, sums, .. } = *search;
@@ -133,7 +134,7 @@ impl Worker {
                     failed.push(LayerBlock { layer, block: part.first() });
                 }
             }
-            // A read of many fails as a whole: then each is read by itself.
+            // A multi-block read fails as a whole, so retry block by block.
             let again = !search.by_block && !failed.is_empty();
             if !again {
                 search.left.pop();
@@ -144,13 +145,14 @@ impl Worker {
         });
     }
 
-    /// The blocks of a place in which a volume differs from a snapshot; all of them if that has just been deleted.
+    /// Returns a bitmap of the blocks in which a volume differs from snapshot `since`; all blocks if the snapshot was
+    /// just deleted.
     pub(super) fn differences(&mut self, place: ChunkId, view: Option<&View>, since: VolumeId) -> [u64; BLOCK_WORDS] {
         let Some((view, base)) = view.zip(self.heads.view(since)) else { return [u64::MAX; BLOCK_WORDS] };
         self.store.place(place).map(|place| place.differences(view, &base)).unwrap_or_default()
     }
 
-    /// The bytes that a living layer has, for another copy.
+    /// Reads a live layer's data for another replica.
     pub(super) fn read_layer(&mut self, of: &Living, chunk: ChunkId, range: BlockRange) -> Read {
         match &of.tree {
             None => self.store.read(chunk, range),
@@ -169,7 +171,8 @@ impl Worker {
                 && u16::try_from(extent.offset / BLOCK_SIZE).is_ok_and(reads_zeros))
     }
 
-    /// The chunk of the layer that has a block of a living layer, and its checksum.
+    /// Finds the stored layer that holds a block of a live layer. Returns that layer's chunk id and the block's
+    /// checksum.
     pub(super) fn holder(&self, of: &Living, place: ChunkId, extent: Extent) -> Option<(ChunkId, u32)> {
         let block = u16::try_from(extent.offset / BLOCK_SIZE).ok()?;
         match &of.tree {
@@ -190,8 +193,9 @@ fn layer_sums(store: &Store, place: ChunkId, tree: &Tree) -> Vec<LayerSums> {
     store.sums(place, tree).into_iter().map(of).collect()
 }
 
-/// What an image changes here, by the tree that it was made with: what the layer says nothing about goes from all that counted as that
-/// layer then, whatever was merged since (L11). None: it names blocks that there are not.
+/// Converts an image into store changes, using the tree that the image was made with (L11): a block marked `NotHere` is
+/// removed from every layer that counted as the named layer in that tree, whatever was merged since. Returns `None` for
+/// an invalid block range.
 pub(super) fn changes_of(store: &Store, place: ChunkId, image: ChunkImage<Payload>) -> Option<Vec<LayerRun>> {
     let present = store.layers_of(place);
     let mut changes = Vec::with_capacity(image.runs.len());
@@ -214,7 +218,7 @@ pub(super) fn changes_of(store: &Store, place: ChunkId, image: ChunkImage<Payloa
     Some(changes)
 }
 
-/// None: some of it cannot be read.
+/// Awaits the reads and builds the runs of an image. Returns `None` if any read fails.
 async fn read_runs(parts: Vec<(Differs, Option<Read>)>) -> Option<Vec<BlockRun<Payload>>> {
     let mut runs = Vec::with_capacity(parts.len());
     for (Differs { layer, blocks, says }, read) in parts {
@@ -231,7 +235,7 @@ async fn read_runs(parts: Vec<(Differs, Option<Read>)>) -> Option<Vec<BlockRun<P
     Some(runs)
 }
 
-/// What a layer says of each block, with the checksum of data.
+/// Returns the state of each block in a layer, with the checksum for data blocks.
 fn said(sums: Option<&LayerSums>) -> Vec<(Says, u32)> {
     let has = |words: &[u64], block: usize| words[block / 64] >> (block % 64) & 1 == 1;
     let Some(LayerSums { written, zeroed, sums, .. }) = sums else {
@@ -246,7 +250,7 @@ fn said(sums: Option<&LayerSums>) -> Vec<(Says, u32)> {
     (0..usize::from(BlockRange::WHOLE.count())).map(of).collect()
 }
 
-/// Where two copies differ, layer by layer from the lowest on, and what the first one has there.
+/// Returns the runs in which two replicas differ, lowest layer first, each with its state in `own`.
 fn compare(own: &[LayerSums], theirs: &[LayerSums]) -> Vec<Differs> {
     let find = |all: &[LayerSums], layer| all.iter().position(|sums| sums.layer == layer);
     let layers: std::collections::BTreeSet<_> = own.iter().chain(theirs).map(|sums| sums.layer).collect();
@@ -272,7 +276,7 @@ fn compare(own: &[LayerSums], theirs: &[LayerSums]) -> Vec<Differs> {
     parts
 }
 
-/// As much as has so many blocks with data; whether something is left.
+/// Truncates `parts` to at most `most` data blocks. Also returns whether anything was left out.
 fn at_most(parts: Vec<Differs>, most: u16) -> (Vec<Differs>, bool) {
     let (mut taken, mut room) = (Vec::with_capacity(parts.len()), most);
     for mut part in parts {

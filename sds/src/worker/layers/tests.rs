@@ -1,4 +1,4 @@
-//! Images, scrubs and repairs of places with layers, on a real store.
+//! Tests of images, scrubs and repairs of layered chunk stacks, on a real store.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::{
 
 const PG: PgId = PgId { pool: pflex_proto::ids::PoolId(1), index: pflex_proto::ids::PgIndex(0) };
 
-/// A copy without its loop.
+/// A replica without its event loop.
 struct Copy {
     worker: Worker,
     device: Arc<MemoryDevice>,
@@ -48,7 +48,7 @@ impl Copy {
         EffectTicket(self.ticket)
     }
 
-    /// Carries it out, and everything is durable then.
+    /// Executes an effect and waits until all changes are durable.
     async fn change(&mut self, effect: impl FnOnce(EffectTicket) -> Effect<Payload>) {
         let ticket = self.next();
         self.worker.carry_out(PG, effect(ticket));
@@ -77,7 +77,7 @@ impl Copy {
         self.change(|ticket| Effect::Apply { ticket, write, view: None, watermark: Sequence(0) }).await;
     }
 
-    /// What it finds for its core.
+    /// Executes an effect and returns the resulting event for the replication core.
     async fn ask(&mut self, effect: Effect<Payload>) -> Event<Payload> {
         self.worker.events.clear();
         self.worker.carry_out(PG, effect);
@@ -88,7 +88,7 @@ impl Copy {
         self.worker.events.pop_front().expect("just seen").1
     }
 
-    /// What makes `other` equal to this copy.
+    /// Returns the image that makes `other` equal to this replica.
     async fn image_for(&mut self, other: &Self, tree: &Arc<Tree>) -> ChunkImage<Payload> {
         let theirs = other.worker.sums(place(), Some(Arc::clone(tree)));
         let found = self.ask(Effect::ReadDifference { round: Round(1), chunk: place(), theirs }).await;
@@ -106,7 +106,7 @@ impl Copy {
         self.change(|ticket| Effect::ClearFailure { ticket }).await;
     }
 
-    /// The first bytes of some blocks, as a volume with this head sees them.
+    /// Returns the first byte of each of blocks 0 to 3, as seen by a volume with this head.
     async fn sees(&mut self, tree: &Tree, head: LayerId) -> [u8; 4] {
         let range = BlockRange::new(0, 4).unwrap();
         let read = self.worker.store.read_through(&tree.view(head), place(), range).await.unwrap();
@@ -118,7 +118,7 @@ fn bytes(fill: u8) -> Payload {
     Payload::computed(vec![fill; BLOCK_SIZE as usize].into())
 }
 
-/// A snapshot, the head above it, and the tree after the snapshot is gone.
+/// Returns the tree with a snapshot, the tree after its deletion, and the layers of the snapshot and the head.
 fn trees() -> (Arc<Tree>, Arc<Tree>, [LayerId; 2]) {
     let mut tree = Tree::new();
     let snapshot = tree.grow(LayerId(0)).unwrap();
@@ -132,7 +132,7 @@ async fn local(test: impl Future<Output = ()>) {
     tokio::task::LocalSet::new().run_until(test).await;
 }
 
-/// The image of a joiner comes in parts, in whatever order.
+/// A resyncing replica receives its image in parts, in any order.
 #[tokio::test]
 async fn zeros_that_come_before_the_data_below_them_hide_it_all_the_same() {
     local(async {
@@ -142,7 +142,8 @@ async fn zeros_that_come_before_the_data_below_them_hide_it_all_the_same() {
         for (noted, seen) in [(true, 0), (false, 7)] {
             let mut copy = Copy::new();
             copy.change(|ticket| Effect::MarkUnsynced { ticket, chunk: place() }).await;
-            // Nothing is below them yet. Without a note, as a write of zeros would have it there, what was trimmed is back.
+            // Nothing is below the zeros yet. An ordinary zero write would record no marker, and the trimmed data would
+            // reappear.
             let zeros = part(of(head, if noted { Fill::Zeros } else { Fill::NotHere }));
             copy.change(|ticket| Effect::WriteBlocks { ticket, chunk: place(), image: zeros }).await;
             let below = part(of(snapshot, Fill::Data(bytes(7))));
@@ -155,7 +156,7 @@ async fn zeros_that_come_before_the_data_below_them_hide_it_all_the_same() {
     .await;
 }
 
-/// Two copies of which one has merged: whichever tree compares them, they show the same, and an image says so.
+/// Only one of two replicas has merged. Whichever tree they are compared by, they end up with the same content.
 #[tokio::test]
 async fn an_image_is_applied_by_the_tree_that_it_was_made_with() {
     local(async {
@@ -171,11 +172,12 @@ async fn an_image_is_applied_by_the_tree_that_it_was_made_with() {
         assert_eq!(other.worker.store.layers_of(place()), [LayerId(0), head]);
         let image = primary.image_for(other, &without).await;
         assert_eq!(image.runs, [], "by the tree that it merged by there is nothing to do");
-        // Of one that was given up and has the older tree.
+        // An image from a deposed primary that has the older tree.
         let image = primary.image_for(other, &with).await;
         other.fix(image).await;
         assert_eq!(other.sees(&without, head).await, [1, 2, 3, 0]);
-        // A write that only the other copy has is undone in the upper layer. By its own tree the lower one would lose the block, too.
+        // Undo, in the upper layer, a write that only `other` has. Under its own tree the lower layer would lose the
+        // block too.
         other.write(head, 1, Some(9)).await;
         let image = primary.image_for(other, &with).await;
         let wrong = ChunkImage { tree: Some(Arc::clone(&without)), ..image.clone() };
@@ -187,7 +189,7 @@ async fn an_image_is_applied_by_the_tree_that_it_was_made_with() {
     .await;
 }
 
-/// What `Pg::may_merge` is for.
+/// Shows why `Pg::may_merge` is needed.
 #[tokio::test]
 async fn a_place_that_is_merged_between_its_sums_and_an_image_loses_a_block() {
     local(async {
@@ -198,7 +200,7 @@ async fn a_place_that_is_merged_between_its_sums_and_an_image_loses_a_block() {
                 copy.write(snapshot, 1, Some(2)).await;
             }
             let [primary, other] = &mut copies;
-            // It has a write that the new primary does not have.
+            // `other` has a write that the new primary lacks.
             other.write(head, 1, Some(9)).await;
             let image = primary.image_for(other, &with).await;
             if merges {
@@ -250,7 +252,7 @@ async fn copies_with_more_layers_than_one_message_has_become_equal_part_by_part(
     .await;
 }
 
-/// The disk has damaged a block of a layer.
+/// A block of one layer is corrupt on disk.
 #[tokio::test]
 async fn a_bad_block_is_named_by_its_layer_and_put_back_there() {
     local(async {

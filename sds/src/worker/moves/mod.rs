@@ -1,10 +1,10 @@
-//! This device's part in moves of volumes to a tree of their own.
+//! This device's part in volume moves, which copy volumes into a new layer tree.
 //!
-//! As a primary of the old tree it goes over the places of its groups once in each round ([`round`]), and sends what the
-//! round's layers have there to the primaries of the new tree ([`source`]). As one of those it orders the blocks like any
-//! write ([`target`]).
+//! As a primary in the source tree, the device scans the chunk stacks of its PGs once per round ([`round`]) and sends
+//! the round's layers to the primaries of the target tree ([`source`]). As a primary in the target tree, it orders the
+//! blocks like any write ([`target`]).
 //!
-//! Nothing here is persisted. Closed layers never change (L16), so whoever leads a group next copies it again.
+//! No progress is persisted. Closed layers never change (L16), so a PG's next primary simply copies them again.
 
 mod round;
 mod source;
@@ -22,38 +22,38 @@ use self::{round::Round, source::Piece};
 use super::worker::Worker;
 use crate::replication::RequestId;
 
-/// See the module.
+/// The volume moves that involve this device.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
-    /// The moves out of this device's pool, by the tree that they leave.
+    /// The moves out of this device's pool, by source tree.
     outgoing: BTreeMap<VtreeId, Round>,
-    /// Pieces of these that are being read here or written there.
+    /// The pieces of outgoing moves that are in flight: being read here or written at the target.
     pieces: HashMap<RequestId, Piece>,
-    /// The moves into it, by the tree that they fill.
+    /// The moves into this device's pool, by target tree.
     incoming: BTreeMap<VtreeId, Move>,
-    /// Something has happened after which more may be copied.
+    /// Set when an event may allow more copying.
     has_work: bool,
 }
 
 impl Moves {
-    /// Whether the loop should turn again without waiting.
+    /// Returns whether the event loop should run again without waiting.
     pub(super) const fn has_work(&self) -> bool {
         self.has_work
     }
 
-    /// Whether a client's write may go on now, or has to wait for a move to catch up.
+    /// Returns whether a client write may proceed; `false` if it is throttled to let a move catch up.
     pub(super) fn admits_write(&mut self, io: &IoHeader) -> bool {
         self.outgoing.get_mut(&io.chunk.vtree).is_none_or(|round| round.admits_write(io))
     }
 
-    /// This device leads a group no more, so its copy of it may go away while its places are being listed.
+    /// Stops copying a PG whose primary is no longer here, because the local replica may be deleted in mid-scan.
     pub(super) fn lead_lost(&mut self, pg: PgId) {
         self.outgoing.values_mut().for_each(|round| round.give_up(pg));
     }
 }
 
 impl Worker {
-    /// A map has been put in force.
+    /// Updates the moves from the map that was just put in force.
     pub(super) fn follow_moves(&mut self) {
         let map = std::sync::Arc::clone(self.heads.map());
         let pool = map.devices.get(&self.own.device).and_then(|device| map.pools.get(&device.pool?));
@@ -67,7 +67,7 @@ impl Worker {
                 self.moves.outgoing.insert(tree.id, Round::after(before.remove(&tree.id), tree, moving, pool.pg_count));
             }
         }
-        // Once the move is over, a late block could land under a layer that has been merged.
+        // Recall the writes of finished moves: a late block could land under a layer that has been merged.
         let over = was_incoming.keys().filter(|tree| !self.moves.incoming.contains_key(tree));
         self.call_back(&over.map(|tree| VolumeId(tree.0)).collect());
 
@@ -85,7 +85,7 @@ impl Worker {
         self.moves.has_work = true;
     }
 
-    /// Every tick: tries again what has failed or has had no answer.
+    /// Times out unanswered pieces and retries failed steps. Runs every tick.
     pub(super) fn tick_moves(&mut self) {
         let now = self.time();
         let late = self.moves.pieces.iter().filter(|(_, piece)| piece.deadline <= now);
@@ -96,12 +96,12 @@ impl Worker {
         self.moves.has_work |= !self.moves.outgoing.is_empty();
     }
 
-    /// Every turn of the loop.
+    /// Copies more data and publishes the progress. Runs in every loop iteration.
     pub(super) fn advance_moves(&mut self) {
         if !std::mem::take(&mut self.moves.has_work) {
             return;
         }
-        // While the groups double, places change their groups; the round begins anew afterwards.
+        // Chunk stacks change their PG during a PG split, so wait; the round restarts afterwards.
         let trees = self.moves.outgoing.keys().filter(|_| self.unsorted.is_none());
         for tree in trees.copied().collect::<Vec<_>>() {
             self.copy_more(tree);

@@ -1,8 +1,8 @@
-//! How far this device is with one round of a move: which groups are done, which places are under way, and how much the
-//! volume's clients may write meanwhile. Pure.
+//! This device's progress in one round of a volume move: which PGs are done, which chunk stacks are in flight, and how
+//! much the volume's clients may write meanwhile. Pure.
 //!
-//! **Invariant:** the steps of a place run one after the other, lowest layer first. The new tree notes zeros only over
-//! data, so zeros that came before the data which they hide would be lost.
+//! **Invariant:** the steps of a chunk stack run sequentially, lowest layer first. The target tree records zeros only
+//! over data, so zeros that arrived before the data that they hide would be lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -20,42 +20,43 @@ use pflex_proto::{
 
 use crate::replication::{RequestId, Time};
 
-/// From this round on clients write at most half as much as is copied, so that each round is shorter than the one before.
+/// From this round on, clients may write at most half as much as is copied, so that each round is shorter than the
+/// last.
 const FIRST_SLOWED_ROUND: u32 = 3;
-/// Before a step that failed is tried again. It doubles with each failure.
+/// Initial delay before a failed step is retried. It doubles with each failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const MAX_DOUBLINGS: u32 = 6;
-/// So many failures of a step in a row are no passing change of a primary any more.
+/// Consecutive failures of a step after which it is reported as stuck; a failover would cause fewer.
 const FAILURES_TOLD: u32 = 5;
-/// The trouble for which the leader calls a move off: other volumes of that pool need the room.
+/// The error for which the MDM leader cancels a move, because the target pool's other volumes need the space.
 pub(super) const NO_SPACE: &str = "the new pool has no room for it";
 
-/// See the module.
+/// The state of one round of an outgoing move.
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) moving: Move,
-    /// What is copied of the old tree.
+    /// The part of the source tree that is copied.
     pub(super) part: Tree,
     pub(super) pg_count: u32,
     pub(super) done: BTreeSet<PgId>,
-    /// The groups whose places are being listed and copied.
+    /// The PGs whose chunk stacks are being listed and copied.
     pub(super) groups: BTreeSet<PgId>,
-    /// Where the listing goes on; none: it is over.
+    /// Where the listing continues; `None` if it is complete.
     pub(super) next: Option<ChunkId>,
     pub(super) jobs: BTreeMap<ChunkId, Job>,
     copied_bytes: u64,
-    /// As of the last tick, so that the leader does not hear of every piece.
+    /// `copied_bytes` as of the last tick, so that the MDM leader is not notified of every piece.
     told_bytes: u64,
-    /// What clients may write before they wait.
+    /// Bytes that clients may write before they are throttled.
     credit_bytes: i64,
 }
 
-/// What is left to do about a place.
+/// The remaining work for one chunk stack.
 #[derive(Debug, Default)]
 pub(super) struct Job {
     pub(super) pg: PgId,
     pub(super) steps: VecDeque<Step>,
-    /// The pieces of the first step that are under way.
+    /// The in-flight pieces of the first step.
     pub(super) awaited: BTreeSet<RequestId>,
     pub(super) not_before: Time,
     has_failed: bool,
@@ -65,15 +66,15 @@ pub(super) struct Job {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
-    /// Copies what a layer has of the place.
+    /// Copies one layer of the chunk stack.
     Layer(LayerId),
-    /// Has the new tree remember an operation (L17). Operation ids travel with writes only, so a block of the volume's
-    /// last closed layer is written with what the volume sees there anyway.
+    /// Transfers an operation id to the target tree (L17). Operation ids travel only with writes, so this rewrites one
+    /// block of the volume's last closed layer with the content that the volume already sees there.
     Remember(ExecutedWrite, LayerId),
 }
 
 impl Round {
-    /// The round that a newer map names: the one `before` if it is still that.
+    /// Returns the round that a newer map describes, keeping the progress of `before` if it is the same round.
     pub(super) fn after(before: Option<Self>, tree: &TreeInfo, moving: &Move, pg_count: u32) -> Self {
         let copied_bytes = match before.filter(|before| before.moving.to_tree == moving.to_tree) {
             Some(same) if (same.moving.round, same.pg_count) == (moving.round, pg_count) => {
@@ -104,7 +105,8 @@ impl Round {
         self.jobs.get(&place).is_some_and(|job| job.awaited.contains(&request))
     }
 
-    /// A piece of so many bytes is durable in the new tree, or has failed; then its whole step is done again.
+    /// Records a piece's outcome: the number of bytes now durable in the target tree, or an error, which repeats the
+    /// whole step.
     pub(super) fn answered(&mut self, place: ChunkId, request: RequestId, outcome: Result<u32, String>, now: Time) {
         let Some(job) = self.jobs.get_mut(&place).filter(|job| job.awaited.contains(&request)) else { return };
         job.awaited.remove(&request);
@@ -135,7 +137,7 @@ impl Round {
 
     pub(super) fn tick(&mut self) {
         self.told_bytes = self.copied_bytes;
-        // However slow the copying is, one write passes with each tick.
+        // However slow the copying is, one write passes per tick.
         self.credit_bytes = self.credit_bytes.max(1);
     }
 
@@ -143,7 +145,8 @@ impl Round {
         self.moving.round >= FIRST_SLOWED_ROUND && !self.moving.last
     }
 
-    /// Takes credit for a client's write. A move that is in trouble slows nobody.
+    /// Takes credit for a client write; returns `false` if the write must wait. A move with failing steps does not
+    /// throttle clients.
     pub(super) fn admits_write(&mut self, io: &IoHeader) -> bool {
         let is_copying = !self.jobs.is_empty() && self.jobs.values().all(|job| job.failures == 0);
         if !self.slows_writes() || !is_copying || !self.moving.volumes.contains(&io.volume) {

@@ -1,7 +1,8 @@
-//! The sending side of a move: lists places, reads their layers, and sends them to the primaries of the new tree.
+//! The sending side of a volume move: lists chunk stacks, reads their layers, and sends them to the target tree's
+//! primaries.
 //!
-//! Blocks are read through the group's core like those of a client, so one that is unreadable here is repaired from another
-//! copy first (S13).
+//! Blocks are read through the PG's replication core like client reads, so an unreadable block is first repaired from
+//! another replica (S13).
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -26,21 +27,21 @@ use crate::{
     worker::{clients::is_zeros, connection::MAX_UNSENT_BYTES, worker::Worker},
 };
 
-/// Places of a move that are under way at once.
+/// Maximum number of chunk stacks in flight per move.
 const MAX_JOBS: usize = 64;
-/// No step begins while all moves together have so much under way. Applications share the disks and links, and a group
-/// takes 256 writes at once, of which a step may have 256 if data and zeros alternate.
+/// No step starts while all moves together have this many bytes or pieces in flight. Applications share the disks and
+/// links, and a PG accepts 256 concurrent writes, which one step can use up if data and zeros alternate.
 const MAX_BYTES: u32 = 4 << 20;
 const MAX_PIECES: usize = 64;
-/// Places that are listed in one turn of the loop.
+/// Chunk stacks listed per loop iteration.
 const LISTED_PER_TURN: usize = 2048;
-/// A piece without an answer for so long is sent again.
+/// Timeout after which an unanswered piece is sent again.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Neighbouring blocks of a layer on their way.
+/// An in-flight run of adjacent blocks of one layer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Piece {
-    /// In the old tree.
+    /// The chunk stack in the source tree.
     pub(super) place: ChunkId,
     pub(super) deadline: Time,
     step: Step,
@@ -48,7 +49,7 @@ pub(super) struct Piece {
 }
 
 impl Worker {
-    /// Goes on with the round of the move out of this tree.
+    /// Continues the current round of the move out of `tree`.
     pub(super) fn copy_more(&mut self, tree: VtreeId) {
         let Some(mut round) = self.moves.outgoing.remove(&tree) else { return };
         if round.groups.is_empty() {
@@ -66,7 +67,7 @@ impl Worker {
         }
     }
 
-    /// Begins with the groups that are served here and not done.
+    /// Starts listing the unfinished PGs whose primary is here.
     fn begin_listing(&self, tree: VtreeId, round: &mut Round) {
         let leads = |slot: &crate::worker::slot::Slot| {
             slot.core.is_serving() && slot.config.as_ref().is_some_and(|newest| newest.primary == Some(self.own.device))
@@ -79,12 +80,12 @@ impl Worker {
         }
     }
 
-    /// L17: the writes of the volumes that were executed here and may be sent again.
+    /// Adds steps that transfer the ids of executed writes which clients may still resend (L17).
     fn list_operations(&self, tree: VtreeId, round: &mut Round) {
         let map = self.heads.map();
         let tables = round.groups.iter().filter_map(|pg| Some((*pg, self.slots.get(pg)?.core.operations())));
         let tables: Vec<_> = tables.collect();
-        // A client's mark holds for all groups, and most of them have not heard the newest one.
+        // A client's low-water mark applies to all PGs, and most of them have not seen the newest one.
         let mut low_waters: HashMap<ClientKey, OperationId> = HashMap::new();
         for (client, mark) in tables.iter().flat_map(|(_, table)| &table.low_waters) {
             low_waters.entry(*client).and_modify(|known| *known = (*known).max(*mark)).or_insert(*mark);
@@ -93,7 +94,7 @@ impl Worker {
         for (pg, entry) in tables.iter().flat_map(|(pg, table)| table.entries.iter().map(move |entry| (*pg, entry))) {
             let ClientKey { sdc, volume } = entry.client;
             let low_water = low_waters.get(&entry.client).copied().unwrap_or_default();
-            // The entry may name an earlier tree of the volume, if a move has left the place in the same group.
+            // The entry may name an earlier tree of the volume, if a previous move left the chunk stack in the same PG.
             let place = ChunkId { vtree: tree, ..entry.chunk };
             let is_here = pg_of(tree, place.index, round.pg_count) == pg.index;
             if is_here
@@ -127,7 +128,7 @@ impl Worker {
         }
     }
 
-    /// Begins the next step of the places that are ready for one. Returns the pieces of zeros, which need no read.
+    /// Starts the next step of each chunk stack that is ready. Returns the pieces of zeros, which need no read.
     fn begin_steps(&mut self, round: &mut Round) -> Vec<RequestId> {
         let (now, mut zeros) = (self.time(), Vec::new());
         let mut bytes: u32 = self.moves.pieces.values().map(|piece| piece.extent.length).sum();
@@ -150,7 +151,7 @@ impl Worker {
                 self.events.push_back((job.pg, Event::Read(read)));
             }
             if job.awaited.is_empty() {
-                // All that the layer had here is hidden, or was trimmed.
+                // Everything that the layer had in this chunk stack is hidden or was trimmed.
                 job.steps.pop_front();
                 self.moves.has_work = true;
             }
@@ -158,7 +159,7 @@ impl Worker {
         zeros
     }
 
-    /// What a step sends, each piece with the view that it is read through; none for zeros.
+    /// Returns the pieces of a step, each with the view to read it through, or `None` for zeros.
     fn pieces_of(&self, part: &Tree, place: ChunkId, step: Step) -> Vec<(Extent, Option<Arc<View>>)> {
         match step {
             Step::Remember(_, layer) => {
@@ -175,7 +176,7 @@ impl Worker {
         }
     }
 
-    /// The core has answered the read of a piece.
+    /// Handles the replication core's result for the read of a piece.
     pub(in crate::worker) fn on_piece_read(&mut self, request: RequestId, outcome: Outcome<Payload>) {
         let Some(Piece { place, step, .. }) = self.moves.pieces.get(&request).copied() else { return };
         match outcome {
@@ -205,13 +206,13 @@ impl Worker {
         let (checksums, payload) = data.map_or((Vec::new(), Bytes::new()), |data| (data.checksums.to_vec(), data.data));
         let copy = CopyRequest { pg, epoch, chunk, offset: extent.offset, length: extent.length, checksums, executed };
         self.connections.push(link, FrameKind::Copy, request.0, &copy, payload);
-        // Pieces without an answer are sent again, and would pile up behind a device that reads nothing.
+        // Unanswered pieces are resent, and would pile up if the target has stopped reading.
         if self.connections.get(link).is_some_and(|link| link.outgoing.unsent_bytes() > MAX_UNSENT_BYTES) {
             self.close(link);
         }
     }
 
-    /// The answer of a primary of the new tree.
+    /// Handles a reply from a primary of the target tree.
     pub(in crate::worker) fn on_target_frame(&mut self, frame: &Frame) {
         let why =
             |refusal: Refusal| if refusal.code == RefusalCode::NoSpace { NO_SPACE.to_owned() } else { refusal.why };
@@ -223,7 +224,7 @@ impl Worker {
         self.on_copied(RequestId(frame.header.request_id), outcome);
     }
 
-    /// A piece is durable in the new tree, or has failed.
+    /// Records that a piece is durable in the target tree, or has failed.
     pub(in crate::worker) fn on_copied(&mut self, request: RequestId, outcome: Result<(), String>) {
         let Some(Piece { place, extent, .. }) = self.moves.pieces.remove(&request) else { return };
         let now = self.time();
@@ -235,14 +236,14 @@ impl Worker {
 }
 
 impl Step {
-    /// The layer that it writes.
+    /// Returns the layer that the step writes.
     const fn layer(self) -> LayerId {
         let (Self::Layer(layer) | Self::Remember(_, layer)) = self;
         layer
     }
 }
 
-/// The blocks of a bitmap, neighbours together.
+/// Converts a block bitmap into extents of adjacent blocks.
 fn runs(blocks: &[u64; BLOCK_WORDS]) -> Vec<Extent> {
     let mut runs: Vec<Extent> = Vec::new();
     for block in (0..BLOCKS_PER_CHUNK).filter(|block| blocks[*block as usize / 64] >> (block % 64) & 1 == 1) {

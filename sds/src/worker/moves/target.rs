@@ -1,7 +1,7 @@
-//! The receiving side of a move: blocks from a primary of the old tree are ordered and replicated like a client's write.
+//! The receiving side of a volume move: blocks from a source primary are ordered and replicated like a client's write.
 //!
-//! They need no token. They come from a server, and are taken only for a layer that a move is copying by the map in force,
-//! in a tree that no volume reads yet.
+//! These writes need no token. They come from a server, and are accepted only for a layer that a move is copying
+//! according to the map in force, in a tree that no volume reads yet.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ impl Worker {
             Ok(checked) => checked,
             Err((code, why)) => return self.refuse(connection, frame_request, code, why.to_owned(), None),
         };
-        // No volume has the number of the new tree.
+        // The target tree's id serves as a pseudo volume id; no real volume has that number.
         let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
         let extent = Extent { offset: copy.offset, length: copy.length };
         let request = self.pending.add(Pending {

@@ -1,13 +1,14 @@
-//! Two copies with what they really run on: store, journal, metadata, replication core and wire format. Power fails for
-//! both at any boundary of either disk, with whatever the disks then make of what was not synced. Both start again, one
-//! of them leads, and then: every write that was answered is there, each chunk stands where some prefix of its writes put
-//! it (I2), and the copies are equal, operation ids included (I4). In a writeback pool what was answered may be gone, but
-//! nothing of what a FLUSH or FUA covered (S14).
+//! Crash tests of two replicas with the real store, journal, metadata, replication core and wire format. Both lose
+//! power at any IO boundary of either disk, and unsynced data survives arbitrarily. After the restart one becomes
+//! primary, and the test checks that every acknowledged write is present, each chunk reflects a prefix of its writes
+//! (I2), and the replicas are equal, operation ids included (I4). In a writeback pool acknowledged writes may be lost,
+//! unless a FLUSH or FUA covered them (S14).
 //!
-//! In a third kind of life the volume has snapshots and clones ([`volumes`]), and each copy merges layers when it likes.
+//! In a third scenario the volume has snapshots and clones ([`volumes`]), and each replica merges layers at random
+//! times.
 //!
-//! Only sockets, the loop and time are missing; `replication::sim` has those, with a model of the store.
-//! `PAIR_SEED` runs one seed. The checks are shown to fail on lying disks and on a copy that is changed on its way.
+//! Only sockets, the event loop and time are missing; `replication::sim` covers those, with a model of the store.
+//! `PAIR_SEED` runs one seed. The checks are shown to fail on lying disks and on a write that is altered in transit.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -44,26 +45,26 @@ use volumes::{Layers, Volumes};
 const CHUNKS: u64 = 6;
 const CLIENT: ClientKey = ClientKey { sdc: SdcId(3), volume: VolumeId(4) };
 const BLOCK: usize = BLOCK_SIZE as usize;
-/// Boundaries at which power fails, of one life.
+/// Number of simulated power losses per run.
 const CUTS: usize = 80;
 
-/// What goes wrong on purpose.
+/// An injected fault that the checks must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Plant {
-    /// The second disk does not do what it says.
+    /// The second disk falsely reports data as durable.
     Lie(Lie),
-    /// One write reaches the second copy with other bytes.
+    /// One write reaches the second replica with altered bytes.
     Altered,
-    /// The application takes the answer of a writeback pool for a promise.
+    /// The application treats a writeback acknowledgement as durable.
     NoFlush,
 }
 
-/// What the copies live.
+/// The scenario of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Sync,
     Writeback,
-    /// In a `sync` pool.
+    /// Snapshots and clones, in a `sync` pool.
     Layers,
 }
 
@@ -71,12 +72,12 @@ fn chunk(index: u64) -> ChunkId {
     ChunkId { vtree: VtreeId(9), index: ChunkIndex(index), ..ChunkId::default() }
 }
 
-/// Two groups: the first copy leads one, the second the other.
+/// Returns the PG of a chunk. There are two PGs, and each replica starts as primary of one.
 fn pg(index: u64) -> PgId {
     PgId { pool: PoolId(1), index: PgIndex((index % 2) as u32) }
 }
 
-/// A write of one tag all over; tag 0 is zeros.
+/// A write that fills its blocks with one tag; tag 0 is zeros.
 struct Write {
     request: RequestId,
     layer: LayerId,
@@ -85,11 +86,11 @@ struct Write {
     fua: bool,
     ordered: bool,
     answered: bool,
-    /// It survives a power cut.
+    /// The write must survive a power loss.
     promised: bool,
 }
 
-/// One copy, without its loop.
+/// One replica, without its event loop.
 struct Copy {
     worker: Worker,
     device: Arc<MemoryDevice>,
@@ -105,7 +106,7 @@ impl Copy {
         let mut worker = Worker::new(config, Arc::default(), commands);
         let (sender, fetched) = mpsc::unbounded_channel();
         worker.fetched = sender;
-        // Which configurations were acted in is the map's affair, and there is none here.
+        // The test has no map and so persists no configuration rows; do not treat the data as a stale replica.
         worker.departed = Departed::new(worker.own.device, Revision(1), Duration::ZERO, Vec::new());
         Self { worker, device, meta, fetched, _reports: reports }
     }
@@ -115,26 +116,26 @@ impl Copy {
     }
 }
 
-/// See the module.
+/// Two replicas, the links between them, and the history of writes.
 struct Pair {
     random: ChaCha8Rng,
     copies: [Copy; 2],
-    /// To each copy; nothing is lost on the way, power ends them both.
+    /// Messages in flight to each replica. They are lost only when power fails.
     wires: [VecDeque<Message<Payload>>; 2],
     trees: [wire::LastTrees; 2],
     now: Time,
     epoch: Epoch,
-    /// Who leads the first group.
+    /// The replica that starts as primary of the first PG.
     first: usize,
-    /// Groups whose leader has given the lead to the other copy, because that has more (S26).
+    /// PGs whose primary handed its role to the other replica, because that one has more writes (S26).
     given: [bool; 2],
     operation: u64,
     history: BTreeMap<ChunkId, Vec<Write>>,
     writeback: bool,
-    /// FLUSHes under way, with the writes that they cover.
+    /// FLUSHes in flight, with the writes that they cover.
     flushes: BTreeMap<RequestId, Vec<RequestId>>,
     plant: Option<Plant>,
-    /// Of lives with layers.
+    /// Only in the `Layers` scenario.
     volumes: Option<Volumes>,
     merged: u64,
 }
@@ -160,7 +161,7 @@ impl Pair {
         operation: u64,
         history: BTreeMap<ChunkId, Vec<Write>>,
     ) -> Self {
-        // Long after any lease that an earlier life may have granted.
+        // Long after any lease of an earlier incarnation has expired.
         let now = Time(copies[0].worker.time().0 + u64::try_from(Duration::from_secs(60).as_nanos()).unwrap());
         let (wires, trees, flushes) = Default::default();
         let given = [false; 2];
@@ -188,12 +189,12 @@ impl Pair {
         (self.first + index + usize::from(self.given[index])) % 2
     }
 
-    /// Both lose theirs in each epoch.
+    /// Returns the volatility id, which changes with each epoch because both replicas lose their memory.
     fn memory(&self) -> VolatilityId {
         VolatilityId(self.epoch.0)
     }
 
-    /// The configuration of this epoch reaches both copies.
+    /// Delivers the current epoch's configuration to both replicas.
     fn configure(&mut self) {
         let members = [self.copies[0].own(), self.copies[1].own()];
         for (copy, peer) in [(0, members[1]), (1, members[0])] {
@@ -211,7 +212,7 @@ impl Pair {
         }
     }
 
-    /// Goes on until both groups are served.
+    /// Runs until both PGs are serving.
     async fn serve(&mut self) {
         self.configure();
         let mut given = self.given;
@@ -238,7 +239,7 @@ impl Pair {
         }
     }
 
-    /// What is ready at one copy, decided and carried out; whether there was anything.
+    /// Processes the completions and events of one replica. Returns whether there were any.
     fn pump(&mut self, at: usize) -> bool {
         let mut some = false;
         let copy = &mut self.copies[at];
@@ -279,7 +280,7 @@ impl Pair {
         some
     }
 
-    /// Over the wire, as bytes.
+    /// Sends a message through the wire encoding.
     fn send(&mut self, mut message: Message<Payload>) {
         let to = usize::from(message.to == self.copies[1].own());
         if self.plant == Some(Plant::Altered)
@@ -319,7 +320,7 @@ impl Pair {
         write.promised |= !self.writeback || write.fua || self.plant == Some(Plant::NoFlush);
     }
 
-    /// FLUSH of one group: everything that was answered there before (S14).
+    /// Sends a FLUSH to one PG, covering every write acknowledged there so far (S14).
     fn flush(&mut self, of: PgId) {
         self.operation += 1;
         let request = RequestId(self.operation);
@@ -332,10 +333,10 @@ impl Pair {
         self.pump(leader);
     }
 
-    /// Until nothing is under way any more.
+    /// Runs until nothing is in flight.
     async fn everything(&mut self) {
         loop {
-            // Reads of the disk are tasks.
+            // Disk reads run as tasks.
             tokio::task::yield_now().await;
             let mut moved = false;
             for at in [0, 1] {
@@ -387,7 +388,7 @@ impl Pair {
 
     fn some_write(&mut self) {
         let count = match self.random.random_range(0..10) {
-            // Each layer takes as much as it says.
+            // Keep writes small: every layer takes its own space for them.
             _ if self.volumes.is_some() => self.random.random_range(1..20),
             0 => self.random.random_range(16..=64),
             1 => BLOCKS_PER_CHUNK as u16,
@@ -399,7 +400,7 @@ impl Pair {
         self.write(index, BlockRange::new(first, count).expect("inside"), tag);
     }
 
-    /// One thing happens.
+    /// Performs one random action.
     async fn act(&mut self) {
         self.now.0 += 1000;
         let at = self.random.random_range(0..2);
@@ -418,12 +419,12 @@ impl Pair {
         }
     }
 
-    /// Rises whenever a disk was asked for something or did it.
+    /// Returns a counter that changes whenever a disk operation is submitted or completed.
     fn boundary(&self) -> u64 {
         self.copies.iter().map(|copy| copy.device.boundary() + copy.meta.queued() as u64).sum()
     }
 
-    /// What both come back as if power failed now. This pair goes on.
+    /// Returns the pair as it would restart after a power loss now. `self` keeps running.
     fn after_power_cut(&mut self) -> Self {
         let style = self.random.random_range(0..5);
         let mut random = ChaCha8Rng::seed_from_u64(self.random.random());
@@ -449,7 +450,7 @@ impl Pair {
         Self { writeback, volumes, ..Self::of(random, copies, epoch, first, self.operation, history) }
     }
 
-    /// See the module.
+    /// Checks the invariants listed in the module documentation.
     async fn check(&mut self) {
         for index in 0..CHUNKS {
             let id = chunk(index);
@@ -473,7 +474,7 @@ impl Pair {
             }
             let writes = self.history.get_mut(&id).expect("a chunk of the test");
             let promised = writes.iter().rposition(|write| write.promised).map_or(0, |last| last + 1);
-            // All volumes at one place of the order.
+            // All volumes must reflect the same prefix of the write order.
             let mut layers = Layers::default();
             writes[..promised].iter().for_each(|write| layers.put(write));
             let stands = (promised..=writes.len()).find(|count| {
@@ -483,7 +484,7 @@ impl Pair {
             let Some(stands) = stands else {
                 panic!("I2: chunk {index} is not what its first {promised} writes made it, or some more");
             };
-            // What nobody was promised and power took is gone for good.
+            // Non-durable writes that the power loss dropped never come back.
             writes.truncate(stands);
         }
         for of in [pg(0), pg(1)] {
@@ -508,7 +509,7 @@ async fn live(seed: u64, kind: Kind, plant: Option<Plant>) {
     let writeback = kind == Kind::Writeback;
     let mut pair = Pair::new(seed, kind);
     pair.serve().await;
-    // Enough that the journals are being carried to their place already.
+    // Write enough that journal checkpoints have begun.
     for index in 0..250 {
         if index == 240 {
             pair.first_snapshot();
@@ -537,7 +538,7 @@ async fn live(seed: u64, kind: Kind, plant: Option<Plant>) {
         let mut after = pair.after_power_cut();
         after.serve().await;
         after.check().await;
-        // They are of use again, and go on from there.
+        // The restarted replicas must accept new writes.
         (0..CHUNKS).for_each(|index| after.write(index, BlockRange::new(7, 9).expect("inside"), 77));
         after.everything().await;
         assert!(after.history.values().all(|writes| writes.last().is_some_and(|write| write.answered)));
@@ -568,9 +569,9 @@ fn power_cut_at_both_copies_loses_nothing_answered_and_leaves_them_equal() {
         run(seed, Kind::Writeback, None);
         run(seed, Kind::Layers, None);
     }
-    // This life merges nothing by chance.
+    // With this seed no merge happens by chance.
     run(14_268_808_555_332_269_055, Kind::Layers, None);
-    // In this one a snapshot comes while writes wait for room, and zeros go over them.
+    // With this seed a snapshot is taken while writes wait for a reservation, and zeros overwrite them.
     run(13_140_256_218_999_812_031, Kind::Layers, None);
 }
 

@@ -1,6 +1,6 @@
-//! A volume with snapshots and clones that come and go, as the two copies of a pair have it.
+//! A model of a volume whose snapshots and clones are created and deleted, for the two-replica crash tests.
 //!
-//! Nothing is ever merged here: what a volume must show follows from the tree, and from what was written to each layer.
+//! The model never merges: a volume's expected content follows from the tree and from the writes to each layer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ use crate::{
     worker::worker::Worker,
 };
 
-/// More would fill the disks.
+/// Maximum number of volumes; more would fill the disks.
 const MOST: usize = 4;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -31,14 +31,14 @@ struct Volume {
     frozen: bool,
 }
 
-/// See the module.
+/// A layer tree and the volumes in it.
 #[derive(Clone)]
 pub(super) struct Volumes {
     pub(super) tree: Tree,
     all: Vec<Volume>,
 }
 
-/// What was written to each block of a place, by layer; tag 0 is zeros.
+/// The tag written to each block of a chunk stack, by layer; tag 0 is zeros.
 #[derive(Default)]
 pub(super) struct Layers(BTreeMap<LayerId, Vec<Option<u32>>>);
 
@@ -47,7 +47,7 @@ impl Volumes {
         Self { tree: Tree::new(), all: vec![Volume { head: LayerId(0), frozen: false }] }
     }
 
-    /// A snapshot, a clone, or one less.
+    /// Randomly takes a snapshot, makes a clone or deletes a volume.
     pub(super) fn change(&mut self, random: &mut ChaCha8Rng) {
         let which = random.random_range(0..self.all.len());
         let Volume { head, frozen } = self.all[which];
@@ -56,7 +56,7 @@ impl Volumes {
             1 if self.all.len() < MOST && frozen => {
                 self.all.push(Volume { head: self.tree.grow(head).expect("there is room"), frozen: false });
             }
-            // One that can be written stays.
+            // At least one writable volume must remain.
             2 if self.all.iter().any(|other| !other.frozen && other.head != head) => {
                 self.all.swap_remove(which);
             }
@@ -90,7 +90,8 @@ impl Volumes {
 }
 
 impl Pair {
-    /// The first change of a layer above 0 waits for the disk, so it comes while that does everything at once.
+    /// Takes the first snapshot. The first write above layer 0 blocks on the disk, so call this while the disk still
+    /// completes IO at once.
     pub(super) fn first_snapshot(&mut self) {
         if let Some(volumes) = &mut self.volumes {
             volumes.snapshot(0);
@@ -106,7 +107,7 @@ impl Pair {
         }
     }
 
-    /// L6, which the data thread's gate sees to: a write that is not ordered yet never lands in a snapshot.
+    /// Recalls unordered writes so that they never land in a snapshot (L6), as the data thread's gate does.
     fn call_back(&mut self) {
         let Some(volumes) = &self.volumes else { return };
         let is_closed = |layer| volumes.all.contains(&Volume { head: layer, frozen: true });
@@ -118,7 +119,7 @@ impl Pair {
         }
     }
 
-    /// At once to both copies: what lies between is for `replication::sim`.
+    /// Gives the tree to both replicas at once; `replication::sim` tests replicas with different trees.
     fn tell_trees(&mut self) {
         for copy in &mut self.copies {
             let told = self.volumes.as_ref().map(Volumes::told);
@@ -127,7 +128,8 @@ impl Pair {
         (0..2).for_each(|at| _ = self.pump(at));
     }
 
-    /// Writes that need room are not ordered as they came: the history has them as they were ordered.
+    /// Moves a write to its ordered position in the history. Writes that need a reservation are not ordered in arrival
+    /// order.
     pub(super) fn ordered(&mut self, place: ChunkId, request: RequestId) {
         let writes = self.history.get_mut(&place).expect("a chunk of the test");
         let Some(at) = writes.iter().rposition(|write| write.request == request) else { return };
@@ -136,11 +138,11 @@ impl Pair {
         writes[to..=at].rotate_right(1);
     }
 
-    /// For a life in which chance has brought no merge: a block is written before and after a snapshot, which is then deleted.
-    /// The merge is not on disk yet when this returns, so the next power cuts meet it.
+    /// Forces a merge in a run that had none by chance: writes a block before and after a snapshot, then deletes the
+    /// snapshot. The merge is not durable on return, so the next power losses hit it.
     pub(super) async fn force_merge(&mut self) {
         let Some(volumes) = &mut self.volumes else { return };
-        // Writes choose among the writable volumes, so only one stays.
+        // Writes pick a random writable volume, so keep only one.
         let head = volumes.some_head(&mut self.random);
         volumes.all.retain(|volume| volume.frozen || volume.head == head);
         volumes.settle();
@@ -159,7 +161,7 @@ impl Pair {
         self.everything().await;
     }
 
-    /// Merges what counts as one in some places of a copy.
+    /// Merges the layers that count as one in some chunk stacks of replica `at`.
     pub(super) fn merge(&mut self, at: usize) {
         let Some(volumes) = &self.volumes else { return };
         let Worker { store, slots, .. } = &mut self.copies[at].worker;

@@ -1,8 +1,8 @@
-//! The clients of the simulator, and the model that they compare everything with: a number for each of a few blocks of each
-//! volume, 0 for zeros.
+//! The simulator's clients and their reference model: one number for each of a few blocks of each volume, 0 for zeros.
 //!
-//! A block has one operation at a time, so what a read must find is known exactly. A write whose answer is *lost* has run;
-//! the block is free for others, and the write is sent again much later and must change nothing (S7).
+//! A block has one operation at a time, so a read's expected value is known exactly. A write whose reply is *lost* has
+//! executed; the block is then free for other operations, and the write is resent much later and must change nothing
+//! (S7).
 
 use std::collections::BTreeMap;
 
@@ -32,10 +32,10 @@ use crate::{
     },
 };
 
-/// The first two blocks of each of three places.
+/// The modelled blocks ("cells"): the first two blocks of each of three chunks.
 pub(super) const CELLS: usize = 6;
 pub(super) const SIZE: u64 = 3 * CHUNK_SIZE as u64;
-/// The connection of all clients.
+/// The connection id that all clients share.
 pub(super) const CLIENT: ConnectionId = ConnectionId(u64::MAX);
 const SDC: SdcId = SdcId(1);
 
@@ -58,18 +58,18 @@ struct Operation {
     volume: VolumeId,
     cell: usize,
     writes: bool,
-    /// What is written; of a read, what the block had when it was issued.
+    /// The value written; for a read, the block's value when the read was issued.
     value: u64,
     issued: u64,
-    /// The model has it already.
+    /// The write has already been applied to the model.
     has_run: bool,
-    /// The node that has it; none: it is to be sent.
+    /// The node that is processing the operation; `None` if it has yet to be sent.
     at: Option<usize>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Clients {
-    /// The values of each block since the leader's command began, the present one last.
+    /// The values of each block since the MDM leader's command began, the current one last.
     blocks: BTreeMap<(VolumeId, usize), Vec<Written>>,
     operations: BTreeMap<u64, Operation>,
     last: u64,
@@ -113,14 +113,15 @@ impl Clients {
         self.operations.values_mut().find(|it| (it.volume, it.cell, it.has_run) == (volume, cell, false))
     }
 
-    /// The promise: what was acknowledged before the command is in, and so is what was before a write that is in was issued.
+    /// Checks snapshot consistency: the snapshot has every write acknowledged before the command, or before an included
+    /// write was issued.
     pub(super) fn check_cut(&mut self, closed: &BTreeMap<VolumeId, Content>) -> Checked {
         let (mut last_in, mut first_out) = (0, u64::MAX);
         for ((volume, content), cell) in closed.iter().flat_map(|volume| (0..CELLS).map(move |cell| (volume, cell))) {
             let mut all = self.history(*volume, cell).clone();
             let open = self.open_at(*volume, cell).filter(|open| open.writes);
             all.extend(open.map(|open| Written { value: open.value, issued: open.issued, acknowledged: u64::MAX }));
-            // Zeros may be there more than once.
+            // Zeros may occur more than once in the history.
             let is_it = |written: &Written| written.value == content[cell];
             let Some((first, last)) = all.iter().position(is_it).zip(all.iter().rposition(is_it)) else {
                 return Err(format!(
@@ -137,7 +138,8 @@ impl Clients {
         Ok(())
     }
 
-    /// A restore or a shrink gives a volume other content from a byte on. Its cut must have `closed` all that was acknowledged.
+    /// Replaces a volume's content from byte `from` on, for a restore or shrink. Fails unless `closed` has every
+    /// acknowledged write.
     pub(super) fn replace(&mut self, volume: VolumeId, from: u64, closed: Content, new: Content) -> Checked {
         for cell in (0..CELLS).filter(|cell| offset_of(*cell) >= from) {
             let had = self.content(volume)[cell];
@@ -149,7 +151,7 @@ impl Clients {
                 }
             }
             self.history(volume, cell).push(Written { value: new[cell], ..Written::default() });
-            // A read under way may find either content.
+            // An in-flight read may return either content.
             self.operations.retain(|_, it| (it.volume, it.cell) != (volume, cell) || it.writes);
         }
         Ok(())
@@ -186,7 +188,7 @@ impl World {
         }
     }
 
-    /// Sends some of what is to be sent, each by a map that may be old.
+    /// Sends some of the unsent operations, each routed by a map that may be stale.
     pub(super) fn send_io(&mut self) {
         let low_water = OperationId(self.clients.operations.keys().next().copied().unwrap_or(0));
         for (id, operation) in self.clients.operations.iter_mut().filter(|(_, operation)| operation.at.is_none()) {
@@ -242,7 +244,7 @@ impl World {
         self.leader.trees.get(&volume.tree).cloned().unwrap_or_default().view(volume.head)
     }
 
-    /// The place and the block of a cell, and the nodes that have them.
+    /// Returns a cell's chunk stack and block, and the nodes that store it.
     fn locate(&self, volume: Volume, cell: usize) -> (ChunkId, BlockRange, [usize; 2]) {
         let (index, offset) = locate(ByteOffset(offset_of(cell)));
         let group = pg_of(volume.tree, index, self.leader.groups.len() as u32);
@@ -250,7 +252,7 @@ impl World {
         (place, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), self.leader.groups[group.0 as usize].1)
     }
 
-    /// What the stores have of a volume, which must be the same in both copies (L7).
+    /// Reads a volume's content from the stores. Fails if the two replicas differ (L7).
     pub(super) fn stored(&mut self, volume: Volume) -> Result<Content, String> {
         let (view, mut content) = (self.view_of(volume), [0; CELLS]);
         for (cell, value) in content.iter_mut().enumerate() {
@@ -265,7 +267,7 @@ impl World {
         Ok(content)
     }
 
-    /// Whether the devices have merged everything, and have counted for each volume what the model has.
+    /// Returns whether all merging is finished and each volume's usage accounting matches the model.
     pub(super) fn is_merged_and_counted(&self) -> bool {
         let counts: Vec<_> = self.nodes.all.iter().map(|node| node.worker.counters.census.borrow()).collect();
         let is_right = |id: &VolumeId| {
@@ -277,7 +279,8 @@ impl World {
             && self.leader.volumes.keys().all(is_right)
     }
 
-    /// Both copies have the model's content, and know of each block in which two volumes of a tree differ.
+    /// Checks that both replicas have the model's content, and that diffs between volumes of a tree list the right
+    /// blocks.
     pub(super) fn check_stores(&mut self) -> Checked {
         for (id, volume) in self.leader.volumes.clone() {
             let (stored, content) = (self.stored(volume)?, self.clients.content(id));
@@ -292,7 +295,7 @@ impl World {
                     place.map_or(0, |place| place.differences(&self.view_of(volume), &self.view_of(*base))[0]);
                 let (is_listed, differs) =
                     (differences >> block.first() & 1 == 1, content[cell] != self.clients.content(*other)[cell]);
-                // A move may write the first block of a place again.
+                // A volume move may rewrite the first block of a chunk.
                 if is_listed != differs && (differs || block.first() > 0) {
                     return Err(format!(
                         "block {cell} of volumes {id} and {other}: differs {differs}, listed {is_listed}"
@@ -308,7 +311,7 @@ fn value_of(block: &[u8]) -> u64 {
     block.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// What `Worker::on_client_frame` does, without a session. None: the request is refused.
+/// Does what `Worker::on_client_frame` does, without a session. Returns `None` if the request is refused.
 fn admit(
     worker: &mut Worker,
     io: IoHeader,

@@ -31,11 +31,11 @@ pub(super) struct Volume {
     pub(super) tree: VtreeId,
     pub(super) head: LayerId,
     pub(super) size: u64,
-    /// The volume that it is a frozen snapshot of.
+    /// The origin volume, if this is a frozen snapshot.
     pub(super) of: Option<VolumeId>,
 }
 
-/// Its epoch, and its nodes with the primary first.
+/// A PG: its epoch, and its nodes with the primary first.
 pub(super) type Group = (u64, [usize; 2]);
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -49,9 +49,9 @@ enum Purpose {
 #[derive(Debug)]
 struct Cut {
     purpose: Purpose,
-    /// The revision at which the attempt began; it also names it.
+    /// The revision at which the attempt began, which is also its id.
     since: u64,
-    /// What it closes of each volume.
+    /// The layer that the attempt closes in each volume.
     from: BTreeMap<VolumeId, LayerId>,
     void: bool,
     failed: bool,
@@ -85,7 +85,7 @@ impl Purpose {
 }
 
 impl Leader {
-    /// With two volumes that have no layers.
+    /// Creates a leader with two volumes that have no layers.
     pub(super) fn new(writeback: bool) -> Self {
         let volume = |id| (VolumeId(id), Volume { tree: VtreeId(id), head: LayerId(0), size: SIZE, of: None });
         Self {
@@ -106,7 +106,7 @@ impl Leader {
         self.cut.is_none() && self.moving.is_none()
     }
 
-    /// Whether an attempt that can still succeed has told its gates to close.
+    /// Returns whether an attempt that can still succeed has ordered its gates to close.
     pub(super) fn has_closed(&self) -> bool {
         self.cut.as_ref().is_some_and(|cut| !cut.void && cut.step != CutStep::Prepare)
     }
@@ -134,7 +134,7 @@ impl Leader {
         self.cut = Some(Cut { purpose, since, from, void: false, failed: false, leads, step, answers });
     }
 
-    /// Lets go of the layers that nobody has.
+    /// Releases the layers that no volume, barrier or move uses.
     fn settle(&mut self) {
         self.trees.retain(|id, tree| {
             let mut had = BTreeSet::new();
@@ -432,7 +432,8 @@ impl World {
     fn primaries_changed(&mut self) {
         if let Some(cut) = &mut self.leader.cut {
             cut.void = self.bug != Some(Bug::NeverVoid);
-            // With that bug, those who lead now would never be heard of, and those who do not would be waited for in vain.
+            // With `Bug::NeverVoid`, the leader would wait forever for the old primaries and never hear from the new
+            // ones.
             cut.answers.extend(cut.leads.iter().map(|node| (CutStep::Settle, *node)));
         }
         self.publish();

@@ -1,10 +1,11 @@
-//! Three real data threads without their loops, sockets and clocks, under a model of the leader ([`leader`]) and of clients
-//! that check what they see ([`clients`]). Gates, heads, cores, stores, merging and moves are the product's.
+//! Simulates three real data threads without their event loops, sockets and clocks, driven by a model of the MDM leader
+//! ([`leader`]) and by clients that check what they read ([`clients`]). Gates, heads, replication cores, stores,
+//! merging and moves are the real code.
 //!
-//! A seed draws writes, trims and reads; snapshots of several volumes, clones, deletions, restores, shrinking, growth and
-//! moves; and meanwhile late maps, late and repeated orders, lost answers, leads that move, groups that double and power cuts.
-//! `LAYERS_SEED` runs one seed, `LAYERS_SEEDS` so many. The order of hash tables differs between runs, so a seed repeats a
-//! failure often, not always.
+//! A seed generates writes, trims and reads; multi-volume snapshots, clones, deletions, restores, shrinks, growth and
+//! moves; and faults: late maps, late and duplicate orders, lost replies, primary changes, PG splits and power losses.
+//! `LAYERS_SEED` runs one seed, and `LAYERS_SEEDS` sets how many to run. Hash table order differs between runs, so a
+//! seed reproduces a failure often but not always.
 
 mod clients;
 mod leader;
@@ -29,12 +30,12 @@ use crate::{
 };
 
 const STEPS: u64 = 4_000;
-/// Steps without faults after which everything must have come to an end.
+/// Fault-free steps within which all work must finish.
 const CALM_STEPS: u64 = 20_000;
-/// A seed does not repeat exactly, so a test that needs something to happen goes on until it does, or for so many seeds.
+/// Seeds are not exactly reproducible, so a test that needs some event tries seeds until it occurs, up to this many.
 const MAX_SEEDS: u64 = 1_000;
 
-/// Takes the place of a worker's clock and of its links to other copies.
+/// Replaces a worker's clock and its links to other replicas.
 #[derive(Default)]
 pub(super) struct Tap {
     pub(super) now: Time,
@@ -53,14 +54,14 @@ pub(super) struct SentFrame {
     pub(super) payload: Bytes,
 }
 
-/// A rule that is taken away.
+/// An injected bug that disables one rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
     /// L1: each gate opens as soon as it has closed.
     NoGate,
     /// L2: a device whose map is behind counts as closed.
     NoPrepare,
-    /// L3: a gate that opened by itself counts.
+    /// L3: a gate that timed out counts as having stayed closed.
     ExpiredGateCounts,
     /// L4: an attempt outlives a change of a primary.
     NeverVoid,
@@ -68,17 +69,17 @@ enum Bug {
     HeadFalls,
     /// L6: writes that wait in a core keep their layer.
     NoCallBack,
-    /// L7: nobody waits for the other copies.
+    /// L7: the barrier ends without waiting for the other replicas.
     NoSettle,
     /// L15: IO goes on during a restore or a shrink.
     NoHold,
-    /// L16: a move goes on when one device has copied its part.
+    /// L16: a move's round ends as soon as one device has copied its part.
     RoundEndsEarly,
     /// L17: a move leaves operation ids behind.
     OperationsStay,
 }
 
-/// What a seed has more of than others: even draws would seldom reach the schedules that break a rule.
+/// The kind of event that a seed favours. Uniform choices would seldom reach the schedules that break a rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Focus {
     Nothing,
@@ -94,7 +95,7 @@ impl Focus {
     }
 }
 
-/// What a client, or a look at the stores, has found wrong.
+/// The result of a check by a client or of the stores; the error describes the violation.
 type Checked = Result<(), String>;
 
 struct World {
@@ -105,7 +106,7 @@ struct World {
     nodes: Nodes,
     leader: Leader,
     clients: Clients,
-    /// The node that gets little done at present.
+    /// The node that is currently scheduled only rarely.
     slow: Option<usize>,
 }
 
@@ -117,7 +118,7 @@ impl World {
             self.advance().await?;
         }
         if self.bug.is_some() {
-            // It has to show while the clients are at work.
+            // An injected bug must be detected while the clients are active.
             return Ok(());
         }
         self.slow = None;
@@ -156,7 +157,7 @@ impl World {
         self.move_lead(group);
     }
 
-    /// One node does some of what it can, and the leader and the clients act on that.
+    /// Runs one step: a random node does some of its work, then the clients and the leader react.
     async fn advance(&mut self) -> Checked {
         self.step += 1;
         self.nodes.pass(Duration::from_micros(200));
@@ -181,7 +182,7 @@ impl World {
     }
 }
 
-/// Returns what the leader has brought to an end.
+/// Runs one seed. Returns the names of the commands that the leader finished.
 fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
     println!("LAYERS_SEED={seed}");
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

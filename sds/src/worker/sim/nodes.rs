@@ -1,4 +1,4 @@
-//! The workers of the simulator, and what lies between them.
+//! The simulator's workers and the network between them.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -37,12 +37,12 @@ pub(super) struct Node {
     fetched: mpsc::UnboundedReceiver<Fetched>,
     remembered: mpsc::UnboundedReceiver<Result<(), MetaError>>,
     reports: mpsc::Receiver<Report>,
-    /// On their way here: from other copies in order, from the leader and of moves in any order.
+    /// In flight to this node. Replication messages arrive in order; leader orders and move frames in any order.
     messages: VecDeque<Message<Payload>>,
     pub(super) orders: Vec<CutOrder>,
     /// Orders arrive no sooner than at this step.
     pub(super) orders_from: u64,
-    /// Each has its sender as its connection.
+    /// Move frames, each with its sender's index as the connection id.
     frames: Vec<SentFrame>,
 }
 
@@ -93,7 +93,7 @@ impl Nodes {
         self.all[index].worker.own
     }
 
-    /// What the links and the leader's stream do for a node now and then.
+    /// Does a node's periodic work: lease renewal, updates from the MDM leader, and the worker's tick.
     fn tick(&mut self, index: usize) {
         let revision = |node: &Node| (node.worker.own.device.0, node.worker.counters.layers.borrow().trees_revision);
         let reported: HashMap<u32, u64> = self.all.iter().map(revision).collect();
@@ -116,7 +116,7 @@ impl Nodes {
 }
 
 impl World {
-    /// Each thing that waits for a node happens now, or later.
+    /// Delivers a random subset of the events that are waiting for a node.
     pub(super) async fn run_node(&mut self, index: usize) {
         if self.random.random_ratio(1, 8) {
             self.nodes.tick(index);
@@ -154,7 +154,7 @@ impl World {
             deliver(&mut node.worker, &frame, self.bug);
             node.frames.extend(Some(frame).filter(|_| random.random_ratio(1, 4)));
         }
-        // The links between copies stall for a while now and then, while the leader's go on.
+        // The links between replicas stall from time to time, while the MDM leader's stay up.
         let stalls = self.step < super::STEPS && (self.step / 60) % 9 == index as u64;
         while !stalls
             && random.random_ratio(9, 10)
@@ -169,7 +169,7 @@ impl World {
         node.worker.settle();
         node.worker.sort_if_ready().await;
         tokio::task::yield_now().await;
-        // Whatever a primary proposes, the other copy leads next.
+        // Any proposal by a primary makes the other replica primary.
         while let Ok(report) = self.nodes.all[index].reports.try_recv() {
             let Report::Propose { proposal, .. } = report else { continue };
             if self.leader.map.pgs[&proposal.pg].epoch == proposal.expected_epoch {
@@ -178,7 +178,7 @@ impl World {
         }
     }
 
-    /// Puts what the workers have sent on its way. Clients hear their answers at once.
+    /// Routes the workers' outgoing messages. Clients receive their replies at once.
     pub(super) fn route_frames(&mut self) -> Checked {
         for from in 0..NODES {
             let worker = &mut self.nodes.all[from].worker;
@@ -201,13 +201,13 @@ impl World {
         Ok(())
     }
 
-    /// A node loses its power and starts again with what its disk has kept.
+    /// Cuts a random node's power and restarts it from what its disk retained.
     pub(super) fn cut_power(&mut self) {
         let index = self.random.random_range(0..NODES);
         let mut old = self.nodes.all.remove(index);
         let disk = (old.device.crash(&mut self.random), old.meta.crash(0));
         let mut new = Node::open(index, disk, self.nodes.now, self.bug);
-        // Answers on the connections of its last life reach nobody.
+        // Skip the previous incarnation's request ids, so that late replies match no request.
         let last = old.worker.pending.next_id();
         while new.worker.pending.next_id() < last {}
         for other in &mut self.nodes.all {
@@ -223,7 +223,7 @@ impl World {
     }
 }
 
-/// A frame of a move.
+/// Delivers a frame of a volume move.
 fn deliver(worker: &mut Worker, frame: &SentFrame, bug: Option<Bug>) {
     if frame.kind == FrameKind::Copy {
         let mut copy = CopyRequest::from_bytes(&frame.body).unwrap();

@@ -1,7 +1,7 @@
-//! What messages say of layers, and the trees by which they do.
+//! Wire encoding of the layer fields of replication messages, and of the layer trees that they refer to.
 //!
-//! A tree may have a hundred kilobytes, and a round compares thousands of places by the same one. So it goes over a connection once,
-//! and both ends remember the last one in each direction.
+//! A tree may be 100 KB, and a round compares thousands of chunk stacks by the same tree. So a tree is sent once per
+//! connection, and both ends cache the last one in each direction.
 
 use std::sync::Arc;
 
@@ -13,26 +13,27 @@ use crate::{
     replication::{BlockRun, Body, ChunkImage, Fill, LayerBlock, LayerSums, Living, Sums},
 };
 
-/// The first version of the protocol whose speakers know layers.
+/// The first protocol version that supports layers.
 pub(in crate::worker) const LAYERS_SINCE: u16 = 4;
 
-/// Layers of a place that are compared: those on the ways of 1,024 volumes would be more, and then a message is too long anyway.
+/// Maximum number of layers compared per chunk stack. 1,024 volumes could have more, but the message would be too long
+/// anyway.
 const MAX_LAYERS: usize = 16 << 10;
-/// Runs of an image: a mebibyte of data, and whatever zeros and nothings there are.
+/// Maximum number of runs in an image: 1 MiB of data, plus any runs of zeros and of absent blocks.
 const MAX_RUNS: usize = 64 << 10;
 
 const ZEROS: u8 = 0;
 const DATA: u8 = 1;
 const NOT_HERE: u8 = 2;
 
-/// The tree that went over a connection last, in each direction.
+/// The tree last sent and the tree last received on a connection.
 #[derive(Debug, Default)]
 pub(in crate::worker) struct LastTrees {
     sent: Option<Arc<Tree>>,
     received: Option<Arc<Tree>>,
 }
 
-/// The tree that a message speaks by; none: it has nothing to do with layers above 0.
+/// Returns `None` if the message involves no layer above 0, otherwise the tree that it refers to, if any.
 fn tree_of(body: &Body<Payload>) -> Option<Option<&Arc<Tree>>> {
     let compared = match body {
         Body::Write { write, .. } => return (write.layer.0 != 0 || write.room.is_some()).then_some(None),
@@ -53,14 +54,15 @@ const fn tree_of_sums(sums: &Sums) -> Option<&Arc<Tree>> {
     }
 }
 
-/// Whether only speakers of [`LAYERS_SINCE`] understand it.
+/// Returns whether the message requires protocol version [`LAYERS_SINCE`].
 pub(in crate::worker) fn is_layered(body: &Body<Payload>) -> bool {
     let about_room = matches!(body, Body::ReserveBlocks { .. } | Body::BlocksReserved { .. } | Body::KeepBlocks { .. });
     about_room || tree_of(body).is_some()
 }
 
 impl Encoder<'_> {
-    /// What comes before the tag of the message: 0 for no tree, 1 for this one, 2 for the one that was sent last.
+    /// Writes the prefix of a layered message: `LAYERED`, then 0 for no tree, 1 followed by a tree, or 2 for the tree
+    /// last sent.
     pub(super) fn begin_layers(&mut self, body: &Body<Payload>) {
         let Some(tree) = tree_of(body) else { return };
         self.layered = true;
@@ -120,7 +122,7 @@ impl Encoder<'_> {
 }
 
 impl Decoder<'_> {
-    /// The tag of the message, after what it says by.
+    /// Reads the layer prefix, if there is one, and returns the message's tag.
     pub(super) fn tag(&mut self) -> Result<u8, CodecError> {
         let tag = self.get::<u8>()?;
         if tag != LAYERED {
@@ -138,7 +140,7 @@ impl Decoder<'_> {
         self.get()
     }
 
-    /// The one that layers live by.
+    /// Returns the tree that the message's layers refer to.
     pub(super) fn tree(&self) -> Option<Arc<Tree>> {
         self.layered.clone().flatten()
     }

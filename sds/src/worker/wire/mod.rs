@@ -1,10 +1,11 @@
-//! Messages of the replication core and leases as frames (version: `FRAME_VERSION` of the envelope).
+//! Wire encoding of replication and lease messages as frames (version: `FRAME_VERSION` of the envelope).
 //!
-//! The body is the message with each piece of data as its length and block checksums; the bytes themselves are the
-//! frame's payload, one piece after the other. Integers are little-endian, lists and enums as in `pflex_proto::codec`.
+//! The body is the message, with each piece of data replaced by its length and block checksums. The data itself is the
+//! frame's payload, piece after piece. Integers are little-endian; lists and enums are encoded as in
+//! `pflex_proto::codec`.
 //!
-//! A message about layers above 0 has the tag [`LAYERED`] and a tree before its own tag, and its lists name layers ([`layers`]). All
-//! others are as before there were layers.
+//! A message about layers above 0 has the tag [`LAYERED`] and a tree before its own tag, and its lists name layers
+//! ([`layers`]). All other messages are encoded as in protocol versions without layers.
 
 use std::sync::Arc;
 
@@ -27,16 +28,17 @@ use crate::{
 
 mod layers;
 
-/// The first version of the protocol whose speakers know that a chunk may have space which is kept spare.
+/// The first protocol version in which a chunk reservation may use spare space.
 pub(super) const SPARE_SINCE: u16 = 3;
 
-/// Writes of one group that have room with them: those that wait for it, in holds and in flight.
+/// Maximum number of a PG's writes with a block reservation: those waiting for one, those held, and those in flight.
 const MAX_ASKS: usize = 2 * limits::MAX_HELD + limits::MAX_IN_FLIGHT;
 
-/// Operation records in one message: every client of a group may have as many as the core allows, and a body is 4 MiB.
+/// Maximum operation records per message: each client of a PG may have as many as the core allows, and a body is at
+/// most 4 MiB.
 const MAX_OPERATIONS: usize = 64 << 10;
 
-/// Before the tag of a message that names layers.
+/// Precedes the tag of a message that names layers.
 const LAYERED: u8 = 32;
 
 /// Writes bodies and gathers payloads.
@@ -48,7 +50,7 @@ struct Encoder<'a> {
     pieces: Vec<Bytes>,
 }
 
-/// The body of a message; returns the payload. One piece is not copied.
+/// Encodes a message's body into `out` and returns its payload. A single piece of data is not copied.
 pub(super) fn encode(message: &Message<Payload>, trees: &mut LastTrees, out: &mut Vec<u8>) -> Bytes {
     let mut encoder = Encoder { out, trees, layered: false, pieces: Vec::new() };
     encoder.message(message);
@@ -181,15 +183,15 @@ impl Encoder<'_> {
 struct Decoder<'a> {
     body: Reader<'a>,
     trees: &'a mut LastTrees,
-    /// The message names layers, by this tree if they are compared.
+    /// `Some` if the message names layers; the inner value is the tree, if the message has one.
     layered: Option<Option<Arc<Tree>>>,
     payload: Bytes,
 }
 
-/// The message of a frame.
+/// Decodes the message in a frame.
 ///
 /// # Errors
-/// When body and payload are not one.
+/// If the body and payload are not exactly one valid message.
 pub(super) fn decode(body: &[u8], payload: Bytes, trees: &mut LastTrees) -> Result<Message<Payload>, CodecError> {
     let mut decoder = Decoder { body: Reader::new(body), trees, layered: None, payload };
     let message = decoder.message()?;
@@ -310,7 +312,7 @@ impl Decoder<'_> {
         if count > limit {
             return Err(CodecError::TooLong { count, limit });
         }
-        // Grows as items really come: a count may lie.
+        // Do not preallocate: the count is untrusted.
         (0..count).map(|_| decode(self)).collect()
     }
 
@@ -337,7 +339,7 @@ impl Decoder<'_> {
             None => (LayerId(0), None),
             Some(_) => (self.get()?, self.get::<Option<u64>>()?.map(Ask)),
         };
-        // That of the frame, which the caller has.
+        // The caller fills this in from the frame's trace context.
         let trace = None;
         Ok(OrderedWrite { version, chunk, layer, extent, kind, room, client, operation, low_water, trace })
     }
@@ -357,7 +359,7 @@ impl Decoder<'_> {
     }
 }
 
-/// The data pieces of a message.
+/// Returns the data pieces of a message.
 pub(super) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
     match &message.body {
         Body::Write { write: OrderedWrite { kind: WriteKind::Data(payload), .. }, .. } => vec![payload],
@@ -369,7 +371,7 @@ pub(super) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
     }
 }
 
-/// What goes over a lease link.
+/// A message on a lease link.
 #[derive(Debug)]
 pub(super) enum LeaseMessage {
     Request(LeaseRequest),

@@ -1,4 +1,4 @@
-//! Every message arrives as it was sent, and nothing else is taken for one.
+//! Tests that every message round-trips and that malformed input is rejected.
 
 use pflex_proto::ids::{ChunkId, DeviceId, Incarnation, SdcId, SdsId, Sequence, Version, VolumeId};
 use proptest::prelude::*;
@@ -100,7 +100,7 @@ fn bodies() -> Vec<Body<Payload>> {
     ]
 }
 
-/// Those that name layers.
+/// Returns message bodies that name layers.
 fn layered_bodies() -> Vec<Body<Payload>> {
     let (round, chunk) = (Round(5), ChunkId::default());
     let mut tree = Tree::new();
@@ -156,7 +156,7 @@ fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
     }
 }
 
-/// Servers of older releases go on understanding them: the checksum is of what those send.
+/// Older releases must still understand these messages: the checksum is that of their encoding.
 #[test]
 fn messages_that_name_no_layers_are_as_they_were_before_there_were_any() {
     let mut all = Vec::new();
