@@ -1,7 +1,7 @@
-//! The storage data server: pools a host's disks and keeps copies that agree.
+//! The storage data server (SDS): pools a host's disks and keeps their replicas consistent with those on other servers.
 //!
-//! Reading order, from the socket to the disk: [`daemon`] (the process), `worker` (the data thread of a device: one
-//! loop), `admission` (who may do which IO), [`replication`] (what copies say to one another, without I/O), [`store`]
+//! Reading order, from the socket to the disk: [`daemon`] (the process), `worker` (a device's data thread, one event
+//! loop), `admission` (authorisation of IO), [`replication`] (the protocol between replicas, without I/O), [`store`]
 //! (journal, chunks, checksums), [`device`] (files and disks).
 
 mod admission;

@@ -1,5 +1,5 @@
-//! What a storage server measures, as the world outside sees it. The data threads count for the management service already
-//! (`DeviceCounters`); here those counters are read when somebody exports or scrapes, so that IO pays nothing more.
+//! The exported metrics of a storage server. The data threads already keep `DeviceCounters` for the management service.
+//! This module reads those counters at export or scrape time, so metrics add no cost to IO.
 
 use std::{
     fmt,
@@ -74,7 +74,7 @@ pflex_common::instruments! {
     CHUNKS_LOST: UpDownCounter = "pflex.sds.chunk.unreadable", "{chunk}", ["pflex.device.id"];
 }
 
-/// Publishes what the devices of a server count, for as long as the observer is kept.
+/// Publishes the counters of a server's devices for as long as the returned observer is kept.
 pub(crate) fn publish(server: &Arc<Server>) -> Observer {
     let server = Arc::downgrade(server);
     observe(move |readings| {
@@ -90,7 +90,7 @@ pub(crate) fn publish(server: &Arc<Server>) -> Observer {
     })
 }
 
-/// The series of one device.
+/// Reads the metric series of one device.
 fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters) {
     let id: &dyn fmt::Display = &device;
     let count = |counter: &AtomicU64| counter.load(Relaxed);

@@ -1,16 +1,16 @@
-//! Bytes on their way through the data thread, together with their checksums, so that no block is summed twice.
+//! Data that passes through the data thread together with its checksums, so that no block is checksummed twice.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use pflex_proto::geometry::BLOCK_SIZE;
 
-/// Bytes of a chunk with the CRC32C of each 4 KiB block if they are whole blocks, else without.
+/// Data of a chunk and, if it is whole blocks, the CRC32C of each 4 KiB block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Payload {
     /// The bytes.
     pub data: Bytes,
-    /// One for each block; empty where an end is not block-aligned.
+    /// One checksum per block; empty if the data is not block-aligned.
     pub checksums: Arc<[u32]>,
 }
 
@@ -28,7 +28,7 @@ impl Payload {
         Self { data, checksums: blocks }
     }
 
-    /// Whether the checksums, if there are any, are those of the bytes.
+    /// Returns whether the checksums, if there are any, match the data.
     pub fn is_sound(&self) -> bool {
         self.checksums.is_empty()
             || (self.data.len() == self.checksums.len() * BLOCK_SIZE as usize

@@ -1,4 +1,5 @@
-//! The data port: takes connections, reads the greeting, hands each to the data thread of the device it names.
+//! The data port: accepts connections, reads the `Hello`, and hands each connection to the data thread of the device
+//! that it names.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -21,15 +22,15 @@ use tracing::{debug, warn};
 use super::Server;
 use crate::worker::{Accepted, Command};
 
-/// Connections that have not greeted yet. 2,048 SDCs and 512 SDSs may come back at the same moment; one more
-/// evicts an older one.
+/// Maximum number of connections that have not sent a `Hello` yet; one more evicts an older one. 2,048 SDCs and 512
+/// SDSs may reconnect at the same moment.
 const MAX_UNGREETED: usize = 4096;
-/// A greeting is one small frame.
+/// Timeout for receiving the `Hello`, which is one small frame.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
-/// After an accept that failed for want of descriptors or memory.
+/// Delay after a failed accept, which usually means a lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Until the process ends.
+/// Accepts connections until the task is aborted.
 pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
     let slots = Slots::new(MAX_UNGREETED);
     loop {
@@ -44,7 +45,8 @@ pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
                     };
                     match greeted {
                         Ok(()) => {}
-                        // Somebody has to do something about it; the rest happens when processes come and go.
+                        // An authentication failure needs an operator; other errors are normal when processes start and
+                        // stop.
                         Err(error) if is_forbidden(&error) => {
                             warn!(%peer, error = format!("{error:#}"), "a data-plane connection was refused");
                         }
@@ -60,13 +62,14 @@ pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
     }
 }
 
-/// Whether the other end is nobody whom this server takes.
+/// Returns whether the error means that the peer failed authentication or authorisation.
 fn is_forbidden(error: &anyhow::Error) -> bool {
     let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
     matches!(kind, Some(io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData))
 }
 
-/// Whether whom a certificate names may greet so: a client that passed for another copy could write whatever it likes.
+/// Returns whether a certificate's identity matches the one claimed in the `Hello`. A client posing as a replica could
+/// write anything.
 fn speaks_for(member: &Member, greeted: &Peer) -> bool {
     let (part, id) = match greeted {
         Peer::Sdc { sdc, .. } => (Part::Sdc, sdc.get()),
@@ -92,7 +95,7 @@ async fn greet(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why).into());
     }
     if !frame.payload.is_empty() {
-        // A client probes whether large packets pass, in both directions.
+        // Echo the padding: the client is probing whether large packets pass in both directions.
         let mut queue = FrameQueue::default();
         queue.push(FrameKind::Hello, request_id, &hello, frame.payload);
         tokio::time::timeout(GREETING_TIMEOUT, queue.send_all(&mut stream)).await??;

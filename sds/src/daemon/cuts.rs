@@ -1,7 +1,8 @@
-//! The stream on which the MDM leader orders cuts, and hears what the devices have to say about layers.
+//! The stream on which the MDM leader orders snapshot barriers and receives the devices' reports about layers.
 //!
-//! It only carries messages. It is apart from the beats because those are answered once a second and may be dropped, while
-//! applications wait for a cut. It follows the leader that the beats have found.
+//! This module only relays messages. The stream is separate from the heartbeats, which are answered once a second and
+//! may be dropped, because applications are blocked during a barrier. It connects to the leader that the heartbeats
+//! have found.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -17,20 +18,20 @@ use tonic::Status;
 use super::Server;
 use crate::worker::{Command, DeviceHandle};
 
-/// Reports on their way: three answers of each device to some dozens of cuts at once.
+/// Capacity of the report queue: three answers from each device for a few dozen concurrent barriers.
 const MAX_REPORTS: usize = 4096;
-/// While so many are on their way, devices report nothing but answers.
+/// While more reports than this are queued, status reports are held back and only answers are sent.
 const MAX_BACKLOG: usize = 32;
-/// Between two looks for new devices, or for room in the stream.
+/// Interval between checks for new devices, or for space in the report queue.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Before the same leader is asked again. It may be of a release without snapshots.
+/// Delay before reconnecting to the same leader, which may run a release without snapshots.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// For the leader to take the stream.
+/// Timeout for the leader to accept the stream.
 const OPEN_PATIENCE: Duration = Duration::from_secs(3);
-/// The leader has given an attempt up by then.
+/// Timeout for the prepare step. The leader has abandoned the attempt by then.
 const PREPARE_PATIENCE: Duration = Duration::from_secs(15);
 
-/// Until the process ends.
+/// Keeps a stream open to the current MDM leader until the task is aborted.
 pub(super) async fn run(server: Arc<Server>) {
     let mut leader = server.leader.subscribe();
     loop {
@@ -76,7 +77,8 @@ async fn follow(server: &Server, connection: Connection) -> Result<(), Status> {
     }
 }
 
-/// A data thread that has no room for an order hangs; the attempt fails then.
+/// Forwards a leader's order to the data threads. A thread with a full queue is hung; its order is dropped and the
+/// attempt fails.
 fn pass_on(server: &Server, order: Option<Order>, leader: &mpsc::Sender<LayersReport>, tasks: &mut JoinSet<()>) {
     let devices = server.devices();
     match order {
@@ -101,12 +103,12 @@ fn pass_on(server: &Server, order: Option<Order>, leader: &mpsc::Sender<LayersRe
                 device.offer(Command::FindData(query, leader.clone()));
             }
         }
-        // Of a newer release.
+        // An order from a newer release.
         None => {}
     }
 }
 
-/// L2: answers when the map of the attempt is in force at these devices.
+/// Answers the prepare step once the attempt's map is in force on all these devices (L2).
 async fn prepare(devices: Vec<DeviceHandle>, order: CutOrder, leader: mpsc::Sender<LayersReport>) {
     let CutOrder { cut_id, attempt, step, revision, .. } = order;
     for device in devices {
@@ -118,7 +120,7 @@ async fn prepare(devices: Vec<DeviceHandle>, order: CutOrder, leader: mpsc::Send
     tell(&leader, Report::Cut(CutAnswer { cut_id, attempt, step, ..CutAnswer::default() })).await;
 }
 
-/// Tells what a device has published, and each change of it, until the device is gone.
+/// Reports a device's layer status and usage, and each change of them, until the device is gone.
 fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Future<Output = ()> + use<> {
     let device_id = device.own.device.0;
     let (mut layers, mut census) = (device.counters.layers.subscribe(), device.counters.census.subscribe());
@@ -126,7 +128,7 @@ fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Fut
     census.mark_changed();
     async move {
         loop {
-            // A census can be large, and the newest is enough.
+            // A usage report can be large, and only the newest matters.
             while leader.capacity() < MAX_REPORTS - MAX_BACKLOG {
                 tokio::time::sleep(PAUSE).await;
             }
@@ -141,6 +143,6 @@ fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Fut
 }
 
 async fn tell(leader: &mpsc::Sender<LayersReport>, report: Report) {
-    // If the stream has ended, the next one says everything again.
+    // If the stream has ended, the next stream reports everything again.
     drop(leader.send(LayersReport { report: Some(report) }).await);
 }

@@ -1,5 +1,5 @@
-//! Opening devices: those that are there, and those that are to be made. One that is refused is left as it is and named;
-//! the others serve. What becomes of those that lack something is in `incomplete`.
+//! Opens the configured devices, formatting new ones. A refused device is reported and left untouched while the others
+//! serve. Devices that have lost acknowledged data are handled in `incomplete`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,23 +21,23 @@ use crate::{
     },
 };
 
-/// Bytes of a block device that are looked at together.
+/// Bytes read at a time when checking whether a block device is blank.
 const BLANK_PIECE: usize = 1 << 20;
 
-/// One that may serve.
+/// A device that was opened successfully.
 pub(super) struct OpenDevice {
     pub(super) file: DeviceFile,
     pub(super) store: Store,
     pub(super) opened: OpenReport,
 }
 
-/// One that may not.
+/// A configured device that could not be opened.
 #[derive(Clone, Debug)]
 pub(crate) struct RefusedDevice {
-    /// As configured.
+    /// The device's entry in the configuration.
     pub(crate) file: DeviceFile,
     pub(crate) why: String,
-    /// Of a device that lacks what was acknowledged: it may serve again when that is back, or begin anew.
+    /// Set if the device lacks acknowledged data. It may serve again once the data is back, or be reinitialised.
     pub(super) incomplete: Option<DeviceUuid>,
     /// Another process has it open.
     pub(super) busy: bool,
@@ -65,29 +65,30 @@ const fn is_missing(error: &SdsError) -> bool {
     matches!(error, SdsError::Device { source: OpenError::Missing, .. })
 }
 
-/// What the MDM has heard of a device: files that are behind this are older.
+/// The MDM's record of a device. Device files that are behind this record are stale (S26).
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Heard {
-    /// The newest life that has registered.
+    /// The newest incarnation that has registered.
     pub(super) incarnation: Incarnation,
-    /// Journal groups that were durable.
+    /// The number of journal batches that were reported as durable.
     pub(super) journal_groups: u64,
-    /// An operator goes on with older files.
+    /// An operator has chosen to continue with the stale files.
     pub(super) as_it_is: bool,
 }
 
-/// Whose devices they are, and what the MDM says of them.
+/// The conditions for opening devices: their cluster and server, and the MDM's records of them.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Terms {
     pub(super) cluster: ClusterId,
     pub(super) sds: SdsId,
-    /// What it has heard of each.
+    /// The MDM's record of each device.
     pub(super) heard: BTreeMap<DeviceUuid, Heard>,
-    /// One with a lower number of which it has not heard was removed.
+    /// A device that has a lower id and no record was removed from the cluster.
     pub(super) removed_below: DeviceId,
-    /// So was one with a higher number, in a restored cluster. The backup does not know the devices in between (S19).
+    /// In a restored cluster, so was a device with a higher id than this. The backup does not know the ids in between
+    /// (S19).
     pub(super) removed_above: Option<DeviceId>,
-    /// Those that begin anew if they are incomplete: what they hold is given up, or needed by nobody.
+    /// Devices to reinitialise if they are incomplete, because their data was given up or is not needed.
     pub(super) emptied: BTreeSet<DeviceUuid>,
 }
 
@@ -113,21 +114,22 @@ impl Terms {
     }
 }
 
-/// What became of the configured devices.
+/// The result of opening the configured devices.
 pub(super) struct Devices {
     pub(super) open: Vec<OpenDevice>,
     pub(super) refused: Vec<RefusedDevice>,
-    /// What they share. None: all wait for what is missing, which may be this.
+    /// The metadata store that the devices share. `None` if all devices are waiting for missing files, which may
+    /// include this store.
     pub(super) meta: Option<Arc<dyn MetaStore>>,
 }
 
-/// Opens the configured devices, all at the same time; formats those that do not exist.
+/// Opens the configured devices concurrently, and formats those that do not exist.
 ///
 /// # Errors
-/// When none can be opened, and none would if what it lacks came back: its configuration or its disks need a person.
+/// If no device can be opened and none is merely incomplete: an operator must fix the configuration or the disks.
 pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Devices, SdsError> {
     let path = local_db(config);
-    // Formatting writes the whole journal, opening replays it: not for a thread that serves.
+    // Opening blocks (a format writes the whole journal, an open replays it), so keep it off the runtime's threads.
     let opening = tokio::task::spawn_blocking(move || {
         LocalDb::open(&path, &[]).map_err(|source| SdsError::Meta { path, source })
     });
@@ -152,7 +154,7 @@ pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Device
                 let refused = RefusedDevice::new(file, &error);
                 tracing::error!(path = %refused.file.path.display(), why = refused.why, "a device is refused; it is left as it is");
                 devices.refused.push(refused);
-                // A missing disk takes precedence: its exit status has the server restarted.
+                // A missing disk takes precedence: its exit status makes systemd restart the server.
                 if first.is_none() || is_missing(&error) {
                     first = Some(error);
                 }
@@ -161,7 +163,7 @@ pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Device
     }
     match first {
         Some(_) if devices.open.is_empty() && devices.refused.iter().any(|device| device.incomplete.is_some()) => {
-            // The right one may come in its place.
+            // Close the metadata store, so that the correct one can be put in its place.
             devices.meta = None;
             Ok(devices)
         }
@@ -170,14 +172,15 @@ pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Device
     }
 }
 
-/// What the devices of a server share.
+/// Returns the path of the metadata database that a server's devices share.
 pub(super) fn local_db(config: &SdsConfig) -> PathBuf {
     config.data_dir.join("sds_local.db")
 }
 
-/// The data directory is missing, or what it is on is not mounted: there is no `sds_local.db`, though devices have been used
-/// with one. Nothing is made there, and all devices are refused; also new ones, whose part of it would be lost when the right
-/// one is back. None: there is one, or none is needed, because all of these devices may begin anew.
+/// Detects a missing or unmounted data directory: `sds_local.db` is absent although devices have been used with one.
+/// Then nothing is created and all devices are refused, including new ones, whose metadata would be lost when the real
+/// directory returns. Returns `None` if the database exists, or is not needed because all used devices may be
+/// reinitialised.
 pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid>) -> Option<(ClusterId, Devices)> {
     let path = local_db(config);
     if path.exists() {
@@ -213,7 +216,7 @@ pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid
     Some((cluster, Devices { open: Vec::new(), refused, meta: None }))
 }
 
-/// An error with all that caused it, in one line.
+/// Formats an error and its causes on one line.
 pub(super) fn describe(error: &SdsError) -> String {
     let mut said = error.to_string();
     let mut cause = std::error::Error::source(error).and_then(std::error::Error::source);
@@ -233,8 +236,8 @@ pub(super) fn open_one(
     let refused = |source| SdsError::Device { path: device.path.clone(), source };
     let files = FileConfig { sparse: device.sparse, ..FileConfig::beside(&device.path) };
     let is_block = device.path.exists() && files.journal_path.is_none();
-    // A file that does not exist is made. A raw block device is formatted only if the configuration says so for this
-    // device, and if it is blank: a wrong path must not cost anybody's data.
+    // A missing file is created. A raw block device is formatted only if its configuration entry allows that and it is
+    // blank: a wrong path must never destroy data.
     if !device.path.exists() {
         if device.path.is_symlink() || disk::is_among_device_nodes(&device.path) {
             return Err(refused(OpenError::Missing));
@@ -252,7 +255,8 @@ pub(super) fn open_one(
         let path = device.path.display();
         tracing::warn!(%path, "the device is a file in RAM, not a disk, and is lost at the next reboot; drain and remove it");
     }
-    // It may have been made by a release that did not ask, or by somebody who knows: it goes on.
+    // Only warn about an existing thin-provisioned device: it was created by a release without this check, or on
+    // purpose.
     if let Ok(Some(doubt)) = ground::of_device(&device.path) {
         tracing::warn!(path = %device.path.display(), "space of this device may not stay its own: {doubt}");
     }
@@ -262,18 +266,18 @@ pub(super) fn open_one(
         Err(error) => return Err(refused(error)),
     };
     if terms.is_removed(&superblock) {
-        // Registered with it, the others of this server would be refused, too.
+        // Registering a removed device would make the MDM refuse this server's other devices too.
         return Err(refused(OpenError::Removed { device: superblock.device }));
     }
     Store::open_files(&files, Arc::clone(meta), terms.of(superblock.uuid)).map_err(refused)
 }
 
-/// Where space may not stay the device's own, only with `allow_thin`.
+/// Refuses to create a device on storage that cannot guarantee its space, unless `allow_thin` is set.
 fn may_be_made(device: &DeviceFile) -> Result<(), SdsError> {
     let refused = |source| SdsError::Device { path: device.path.clone(), source };
     let parent = device.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let doubt = if device.path.exists() { ground::of_device(&device.path) } else { ground::of_new_file_in(parent) };
-    // What cannot be looked at cannot be made either, and that says why.
+    // Ignore a failed probe: creating the device will fail too, with a better error.
     match doubt.ok().flatten() {
         Some(doubt) if !device.allow_thin => Err(refused(OpenError::Thin { doubt })),
         Some(_) | None => Ok(()),
@@ -285,8 +289,8 @@ fn new_format(device: &DeviceFile, cluster: ClusterId, sds: SdsId) -> FormatConf
     FormatConfig { cluster, sds, uuid, journal_bytes: device.journal_bytes }
 }
 
-/// Whether a block device holds nothing that anybody would recognise: partition tables, file systems and volume managers
-/// have their marks in the first megabytes or the last one.
+/// Returns whether a block device's first 4 MiB and last MiB are zeros. Partition tables, file systems and volume
+/// managers have their signatures there.
 fn is_blank(path: &Path) -> Result<bool, OpenError> {
     let look = || -> io::Result<bool> {
         let mut file = File::open(path)?;
@@ -306,8 +310,8 @@ fn is_blank(path: &Path) -> Result<bool, OpenError> {
     look().map_err(|source| OpenError::File { action: "look at", path: path.to_owned(), source })
 }
 
-/// Formats under other names, and then renames the journal and last the device itself: whatever the crash, a device
-/// with its final name is whole.
+/// Creates a file device under temporary names, then renames the journal and finally the data file. After any crash, a
+/// device under its final name is therefore complete.
 fn make(device: &DeviceFile, cluster: ClusterId, sds: SdsId, meta: &dyn MetaStore) -> Result<(), SdsError> {
     let refused = |source| SdsError::Device { path: device.path.clone(), source };
     let file = |action, path: &Path| {
@@ -315,7 +319,7 @@ fn make(device: &DeviceFile, cluster: ClusterId, sds: SdsId, meta: &dyn MetaStor
         move |source| refused(OpenError::File { action, path, source })
     };
     if let Some(missing) = device.path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()) {
-        // Not made here: it may be where a disk is not mounted yet.
+        // Do not create the directory: it may be on a disk that is not mounted yet.
         let what = format!("there is no directory {}; make it, or mount the disk that has it", missing.display());
         return Err(refused(OpenError::Waits { what }));
     }
@@ -326,8 +330,8 @@ fn make(device: &DeviceFile, cluster: ClusterId, sds: SdsId, meta: &dyn MetaStor
         remove_if_exists(path).map_err(file("remove the unfinished", path))?;
     }
     if let Some(journal) = wanted.journal_path.as_ref().filter(|journal| journal.exists()) {
-        // Renamed just before a crash, then no MDM has heard of it. Else its device is missing, and a new one in its
-        // place would hide that.
+        // A journal without a device id was renamed just before a crash and never registered, so it can go. Otherwise
+        // its data file is missing, and creating a new one would hide that.
         match store::inspect(&FileConfig { path: journal.clone(), journal_path: None, sparse: false }) {
             Ok(superblock) if superblock.device != DeviceId(0) => {
                 let reason =
@@ -466,7 +470,7 @@ mod tests {
         assert!(!config.data_dir.exists() && !devices[1].path.exists(), "nothing is made");
         assert!(without_data_dir(&config, &BTreeSet::from([uuid])).is_none(), "what nobody needs begins anew");
 
-        // Another server's directory: it is let go, so that the right one can come in its place.
+        // Another server's directory: its database must be closed again, so that the correct one can replace it.
         std::fs::create_dir(&config.data_dir).unwrap();
         let others = SdsConfig { devices: devices[1..].to_vec(), ..config.clone() };
         drop(open_all(&others, &terms(1)).await.unwrap());

@@ -1,4 +1,4 @@
-//! Health: what this process reports every 10 s, and what its management port answers.
+//! The health report that this process sends to the MDM every 10 s, and the answers of its management port.
 
 use std::{sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -19,14 +19,14 @@ use tracing::debug;
 use super::Server;
 use crate::{admission::HEARD_WITHIN, worker::DeviceHandle};
 
-/// Between two reports.
+/// Interval between health reports.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Between two looks at the counters.
+/// Interval between samples of the IO counters.
 const RATES_INTERVAL: Duration = Duration::from_secs(1);
-/// For one report.
+/// Timeout for one report.
 const PATIENCE: Patience = Patience::within(Duration::from_secs(5));
 
-/// Until the process ends.
+/// Sends health reports until the task is aborted.
 pub(super) async fn report(server: Arc<Server>) {
     loop {
         let request = HealthReport {
@@ -38,7 +38,7 @@ pub(super) async fn report(server: Arc<Server>) {
             ..HealthReport::default()
         };
         let call = |connection| {
-            // When it is sent: it may wait for a leader before.
+            // Read the clock at the time of sending, because the call may first wait for a leader.
             let request = HealthReport { wall_ms: wall_ms(), ..request.clone() };
             async move { LivenessClient::new(connection).report(request).await }
         };
@@ -49,7 +49,7 @@ pub(super) async fn report(server: Arc<Server>) {
     }
 }
 
-/// Until the process ends.
+/// Samples the devices' IO counters until the task is aborted.
 pub(super) async fn sample_rates(server: Arc<Server>) {
     loop {
         server.devices().iter().for_each(|device| device.counters.look_at_rates());
@@ -115,7 +115,7 @@ fn latency(of: &str, taken: &Snapshot) -> Latency {
     Latency { of: of.into(), sum_us: taken.sum_us, buckets: taken.buckets.iter().map(bucket).collect() }
 }
 
-/// What keeps a device that works from doing all it could.
+/// Returns why a device that has not failed cannot fully serve; `None` if nothing limits it.
 fn limited(device: &DeviceHandle) -> Option<String> {
     let counters = &device.counters;
     if counters.confirmed().0 == 0 {
@@ -130,7 +130,7 @@ fn limited(device: &DeviceHandle) -> Option<String> {
     counters.trouble()
 }
 
-/// What follows from how long ago a leader was heard.
+/// Returns a warning if no MDM leader has been heard from recently. `age` is the time since the last contact.
 fn unheard(age: Option<Duration>) -> Option<String> {
     match age {
         None => Some("no MDM leader was heard since this process started, so no IO is admitted".to_owned()),
@@ -141,7 +141,7 @@ fn unheard(age: Option<Duration>) -> Option<String> {
     }
 }
 
-/// What `GET /health` says: whether a leader is heard and every configured device serves.
+/// Builds the answer to `GET /health`: whether an MDM leader is reachable and every configured device is in service.
 pub(super) fn of(server: &Server) -> Health {
     let unheard = unheard(server.log_time.age(MonotonicTime::now()));
     let cluster = unheard.clone().unwrap_or_else(|| "an MDM leader is heard".to_owned());
@@ -156,7 +156,7 @@ pub(super) fn of(server: &Server) -> Health {
     Health::default().check("cluster", unheard.is_none(), cluster).check("devices", troubles.is_empty(), says)
 }
 
-/// What the management port answers.
+/// The gRPC service of the management port.
 pub(super) struct Management(pub(super) Arc<Server>);
 
 #[tonic::async_trait]

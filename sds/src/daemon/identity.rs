@@ -1,5 +1,5 @@
-//! Which cluster a data directory belongs to, and the newest generation of it that was followed (S19): `identity.json`,
-//! replaced when either changes. Version 1: `{"version":1,"cluster":UUID,"generation":N}`.
+//! `identity.json`: the cluster that a data directory belongs to, and the newest cluster generation that the server has
+//! followed (S19). The file is replaced when either changes. Version 1: `{"version":1,"cluster":UUID,"generation":N}`.
 
 use std::path::{Path, PathBuf};
 
@@ -15,23 +15,23 @@ const VERSION: u32 = 1;
 struct Persisted {
     version: u32,
     cluster: ClusterId,
-    /// 0, as in older files: none was noted.
+    /// 0 if none was recorded, as in older files.
     #[serde(default)]
     generation: ClusterGeneration,
 }
 
-/// The cluster, once known.
+/// The cluster id, once known, and the cluster generation of this data directory.
 #[derive(Debug)]
 pub(super) struct Identity {
     path: PathBuf,
-    /// Its directory is not the right one now, so nothing is noted there.
+    /// The data directory is missing or not the real one, so nothing is written to it.
     only_read: bool,
     cluster: Option<ClusterId>,
     generation: ClusterGeneration,
 }
 
 impl Identity {
-    /// Reads it, or makes the data directory.
+    /// Reads the identity file if there is one. Creates the data directory if necessary.
     pub(super) fn open(dir: &Path) -> Result<Self, SdsError> {
         durable::create_dir(dir)?;
         let path = dir.join("identity.json");
@@ -44,8 +44,8 @@ impl Identity {
         Ok(Self { cluster: Some(found.cluster), generation: found.generation, ..Self::new(path) })
     }
 
-    /// For a data directory that is missing, or not mounted: nothing is made there that would be in the way of the right one.
-    /// The devices say of which `cluster` they are.
+    /// Returns a read-only identity for a missing or unmounted data directory, so that no file gets in the way of the
+    /// real one. `cluster` comes from the devices' superblocks.
     pub(super) fn without_dir(dir: &Path, cluster: ClusterId) -> Result<Self, SdsError> {
         let found = if dir.exists() { Self::open(dir)? } else { Self::new(dir.join("identity.json")) };
         Ok(Self { cluster: found.cluster.or(Some(cluster)), only_read: true, ..found })
@@ -59,17 +59,17 @@ impl Identity {
         self.cluster
     }
 
-    /// The newest generation of the cluster that was followed; 0: none.
+    /// Returns the newest cluster generation that was followed; 0 if none.
     pub(super) const fn generation(&self) -> ClusterGeneration {
         self.generation
     }
 
-    /// Remembers the cluster for good.
+    /// Persists the cluster id.
     pub(super) fn join(&mut self, cluster: ClusterId) -> Result<(), SdsError> {
         self.replace(cluster, self.generation)
     }
 
-    /// Remembers that this generation is followed: no older one ever is again.
+    /// Persists that this generation is followed, so that no older one is ever followed again.
     pub(super) fn follow(&mut self, cluster: ClusterId, generation: ClusterGeneration) -> Result<(), SdsError> {
         self.replace(cluster, generation.max(self.generation))
     }

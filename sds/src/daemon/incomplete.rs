@@ -1,10 +1,10 @@
-//! Devices that were refused because they lack what was acknowledged: their data directory is missing or another one's, or
-//! their files are older than the last ones that served.
+//! Handles devices that were refused because they lack acknowledged data: the data directory is missing or belongs to
+//! another server, or the device's files are older than those that last served.
 //!
-//! Such a device is left as it is, and may serve again when what is missing comes back. So its files are looked at every few
-//! seconds, and the MDM is told why it is out of service. After a while the MDM is asked whether somebody needs what the device
-//! holds; if nobody does it begins anew as an empty one, so that nobody has to come for a server that was restored from a
-//! snapshot. An operator may say the same earlier (`pflex device reset`).
+//! Such a device is left untouched, and may serve again when the missing data returns. Its files are polled every few
+//! seconds, and the MDM is told why it is out of service. After a minute the MDM is asked whether the device's data is
+//! still needed. If not, the device is reinitialised, so that a server restored from a host snapshot needs no operator.
+//! An operator can order this earlier (`pflex device reset`).
 
 use std::{
     collections::BTreeSet,
@@ -26,43 +26,47 @@ use tracing::{debug, info};
 use super::{SdsConfig, Server, devices, devices::RefusedDevice};
 use crate::device::FileConfig;
 
-/// Between two looks.
+/// Interval between polls.
 pub(super) const LOOK: Duration = Duration::from_secs(3);
-/// What is missing may be mounted a little late; a copy that is filled anew for that costs hours.
+/// How long to wait before asking to reinitialise: a file system may be mounted a little late, and a full resync takes
+/// hours.
 const MAY_COME_BACK: Duration = Duration::from_secs(60);
-/// For one question.
+/// Timeout for one request to the MDM.
 const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
-/// Bytes of a reason that the MDM keeps.
+/// Maximum length in bytes of a reason that the MDM stores.
 const MOST_WHY: usize = 1_000;
 
-/// What a file is, without reading it: another one in its place, and most changes of its content, show.
+/// A file's fingerprint (device, inode, mtime), which reveals a replaced file and most modifications. `None` if it is
+/// missing.
 type Mark = Option<(u64, u64, i64, i64)>;
 
-/// What was last seen of them.
+/// The polling state of the refused devices.
 #[derive(Debug)]
 pub(super) struct Incomplete {
     since: MonotonicTime,
     files: Vec<Mark>,
-    /// Reasons that the MDM knows, of devices that no answer changes anything for.
+    /// The (path, reason) pairs already reported to the MDM. They are not reported again, except for incomplete
+    /// devices.
     told: BTreeSet<(PathBuf, String)>,
 }
 
-/// What follows from a look.
+/// The result of one poll.
 #[derive(Debug, Default)]
 pub(super) struct News {
-    /// Files that belong to refused devices are others than before, or an operator goes on with them: they may serve.
+    /// Files of refused devices have changed, or an operator has accepted the stale ones: opening them is worth
+    /// retrying.
     pub(super) changed: bool,
-    /// These may begin anew.
+    /// Devices that may be reinitialised.
     pub(super) emptied: BTreeSet<DeviceUuid>,
 }
 
 impl Incomplete {
-    /// Begins to watch the files as they are now.
+    /// Starts watching the refused devices' files from their current state.
     pub(super) async fn watch(config: &SdsConfig, refused: &[RefusedDevice]) -> Self {
         Self { since: MonotonicTime::now(), files: marks(config, refused).await, told: BTreeSet::new() }
     }
 
-    /// Tells the MDM of what was refused, and looks whether that can be changed.
+    /// Reports the refused devices to the MDM, and checks whether any can be opened or reinitialised.
     pub(super) async fn look(&mut self, server: &Server, config: &SdsConfig, refused: &[RefusedDevice]) -> News {
         let files = marks(config, refused).await;
         let mut news = News { changed: files != self.files, emptied: BTreeSet::new() };
@@ -83,7 +87,7 @@ impl Incomplete {
                     debug!(path = %device.file.path.display(), why = reply.why_not, "the device stays as it is");
                     self.told.insert(said);
                 }
-                // A device that the MDM does not know, or an MDM of an older build.
+                // The MDM does not know the device, runs an older release, or is unreachable.
                 Err(error) => {
                     debug!(%error, "the MDM was not told of a refused device");
                     if error.reason().is_some() {
@@ -108,7 +112,8 @@ async fn tell(server: &Server, device: &RefusedDevice, asks: bool) -> Result<Ref
         why,
         asks: asks && device.incomplete.is_some(),
         incomplete: device.incomplete.is_some(),
-        // It was locked here, or this process has taken over what the one before had: the other devices.
+        // No other process has the device open: this one could lock it, or holds the server's other devices and so has
+        // succeeded the previous one.
         closed: device.incomplete.is_some() || (!device.busy && !server.devices().is_empty()),
     };
     let call = |connection, id| {
@@ -118,7 +123,8 @@ async fn tell(server: &Server, device: &RefusedDevice, asks: bool) -> Result<Ref
     server.client.write(PATIENCE, call).await
 }
 
-/// Of everything that the refused devices are made of. Not on a thread that serves: what they are on may hang.
+/// Returns the fingerprints of all files of the refused devices. Uses a blocking thread, because their file system may
+/// hang.
 async fn marks(config: &SdsConfig, refused: &[RefusedDevice]) -> Vec<Mark> {
     let of_device = |device: &RefusedDevice| {
         let FileConfig { path, journal_path, .. } = FileConfig::beside(&device.file.path);

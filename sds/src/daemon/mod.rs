@@ -1,9 +1,9 @@
 //! The SDS process: learns its cluster, opens its devices, registers, and serves.
 //!
-//! Order at the start: ports are taken first; then the cluster is asked who it is, because a device of another cluster
-//! must be refused before it is opened; a device is opened (its incarnation raised and synced, S2) before it is
-//! registered; a data thread starts with the id that the MDM gave its device. MDMs may come up later than this process:
-//! it waits for them.
+//! Startup order: first the ports are bound. Then the MDMs are asked for the cluster's identity, because a device of
+//! another cluster must be refused before it is opened. Each device is opened (its incarnation is raised and synced,
+//! S2) before it is registered. Its data thread starts with the id that the MDM assigned. If the MDMs are not up yet,
+//! the process waits for them.
 
 mod acceptor;
 mod catalog;
@@ -43,84 +43,84 @@ use crate::{
     worker::DeviceHandle,
 };
 
-/// Why the SDS does not run.
+/// An error that stops the SDS.
 #[derive(Debug, thiserror::Error)]
 pub enum SdsError {
-    /// A port.
+    /// A port cannot be bound.
     #[error(transparent)]
     Listen(#[from] net::ListenError),
-    /// Its own small files.
+    /// A file in the data directory cannot be read or written.
     #[error(transparent)]
     File(#[from] DurableError),
-    /// Its identity file is not one.
+    /// The identity file is damaged or has an unknown version.
     #[error("{path} is damaged or of a newer release: {why}; put back a copy, or remove this one file")]
     Identity {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// How.
+        /// What is wrong with the file.
         why: String,
     },
-    /// `sds_local.db`.
+    /// `sds_local.db` cannot be opened.
     #[error("cannot open {path}")]
     Meta {
-        /// Where.
+        /// The database's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: MetaError,
     },
     /// A device is refused. It was left untouched.
     #[error("device {path} is refused: {source}")]
     Device {
-        /// Which.
+        /// The device's path.
         path: PathBuf,
-        /// Why.
+        /// The reason for the refusal.
         source: OpenError,
     },
-    /// The MDMs belong to another cluster than the data directory.
+    /// The MDMs belong to a different cluster than the data directory.
     #[error(
         "{dir} belongs to cluster {ours}, the MDMs at {members} to {theirs}; use another data directory or list of MDMs"
     )]
     OtherCluster {
         /// The data directory.
         dir: PathBuf,
-        /// Its cluster.
+        /// The data directory's cluster.
         ours: ClusterId,
         /// The configured MDMs.
         members: String,
-        /// Their cluster, or what they say.
+        /// The MDMs' cluster id, or their error message.
         theirs: String,
     },
-    /// The MDM refuses this server for good.
+    /// The MDM refuses this server permanently.
     #[error("the MDM refuses SDS {name}: {why}")]
     Refused {
-        /// Its name.
+        /// The server's name.
         name: String,
-        /// What the MDM says.
+        /// The MDM's reason.
         why: String,
     },
-    /// Another process of this SDS has registered, so this one must not go on (S2).
+    /// Another process has registered as this SDS, so this one must stop (S2).
     #[error("SDS {name} runs elsewhere: {why}; this process ends")]
     Superseded {
-        /// Its name.
+        /// The server's name.
         name: String,
-        /// What the MDM says.
+        /// The MDM's reason.
         why: String,
     },
-    /// Its devices are to be opened anew, and one of them cannot be closed.
+    /// The devices must be reopened, but one of them hangs and cannot be closed.
     #[error(
         "SDS {name} cannot close a device that hangs, so it cannot open it anew; this process ends: start it again"
     )]
     Hangs {
-        /// Its name.
+        /// The server's name.
         name: String,
     },
-    /// No thread for a device, or for a port.
+    /// The thread of a device or of a port cannot be started.
     #[error("cannot start the data thread of a device or that of a port")]
     Threads(#[source] io::Error),
 }
 
-/// What the tasks of this process share.
+/// The state that the tasks of this process share.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) name: String,
@@ -131,57 +131,57 @@ pub(crate) struct Server {
     pub(crate) started: Instant,
     /// Whether a newer process of this SDS has registered.
     pub(crate) takeover: Takeover,
-    /// Log time as the MDM leaders stamped it.
+    /// The log time as last reported by an MDM leader.
     pub(crate) log_time: liveness::Counted,
-    /// The generation of the cluster that it registered with.
+    /// The cluster generation that this server registered with.
     pub(crate) generation: ClusterGeneration,
-    /// Cancelled when the cluster is of a newer one.
+    /// Cancelled when the cluster turns out to have a newer generation, after a restore from backup.
     pub(crate) restored: CancellationToken,
-    /// Cancelled when it stops: no beat is sent after that.
+    /// Cancelled when the server stops; no heartbeat is sent after that.
     pub(crate) leaving: CancellationToken,
-    /// The connection on which a leader last took the beats.
+    /// The connection on which an MDM leader last accepted the heartbeat stream.
     pub(crate) leader: tokio::sync::watch::Sender<Option<pflex_common::mdm::Connection>>,
 }
 
 impl Server {
-    /// The devices that serve now.
+    /// Returns the open devices.
     pub(crate) fn devices(&self) -> Arc<[DeviceHandle]> {
         self.roster.open()
     }
 
-    /// Those that are configured and out of service.
+    /// Returns the configured devices that could not be opened.
     pub(crate) fn refused(&self) -> Vec<devices::RefusedDevice> {
         self.roster.refused()
     }
 }
 
-/// Why serving ended well.
+/// Why serving ended, other than by an error.
 enum Ended {
-    /// It was told to.
+    /// Shutdown was requested.
     Stopped,
     /// The cluster was restored from a backup.
     Restored,
-    /// Groups cannot be served before their device is opened anew.
+    /// Some PGs cannot be served until their device is reopened.
     Stuck(String),
-    /// No device was open, and some may be now.
+    /// No device was open, and some may now be usable.
     Waited(String),
 }
 
-/// What outlives that the devices are opened anew.
+/// The state that survives reopening the devices.
 struct Carried {
-    /// The device entries of the configuration, with those that came since.
+    /// The configured device entries, including those added by a reload.
     entries: Vec<DeviceFile>,
-    /// Devices that begin anew if they are incomplete.
+    /// Devices to reinitialise if they are incomplete.
     emptied: BTreeSet<DeviceUuid>,
     pause: reopen::Pause,
 }
 
-/// Runs an SDS until `shutdown`. Whenever `reload` is asked for, devices that are new in the configuration are taken in.
+/// Runs an SDS until `shutdown`. Each `reload` request adds the devices that are new in the configuration.
 ///
 /// # Errors
-/// See [`SdsError`]; the process should end with its message.
+/// See [`SdsError`]; the process should exit with its message.
 ///
-/// Boxed, so that the whole process is compiled with its own crate and not again with whoever runs it.
+/// The future is boxed so that the daemon is compiled once, in this crate, and not again in each caller.
 pub fn run(mut config: SdsConfig, mut reload: Reload, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdsError>> {
     if !pflex_proto::token::IS_CHECKED {
         warn!("a build for benchmarks: nothing is authorised, anybody may read and write every volume");
@@ -195,7 +195,7 @@ pub fn run(mut config: SdsConfig, mut reload: Reload, shutdown: Shutdown) -> Box
                 Ended::Stopped => return Ok(()),
                 Ended::Waited(why) => warn!(sds = %config.name, why, "opening the devices that were refused"),
                 Ended::Stuck(why) => error!(sds = %config.name, why, "opening all devices anew"),
-                // As after a restart of the process: everything is closed, and nothing that it held counts any more.
+                // Like a process restart: everything is closed, and all in-memory state is discarded.
                 Ended::Restored => warn!(
                     sds = %config.name,
                     "the cluster was restored from a backup; starting again to say what was known before"

@@ -1,5 +1,5 @@
-//! The control and the management port. Each has its own thread, its own connections and its own requests at a time, so that
-//! whatever is asked of one costs neither the other nor the data plane more than a share of the processor.
+//! The control and management ports. Each has its own thread and its own limits on connections and requests, so that
+//! load on one costs the other, and the data plane, no more than a share of the CPU.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,21 +17,21 @@ use super::{
     health::{self, Management},
 };
 
-/// Requests at once on a connection: both ports answer small questions.
+/// Concurrent requests per connection. Both ports serve only small requests.
 const REQUESTS_PER_CONNECTION: usize = 16;
-/// A request that waited for so long is of no use any more.
+/// Timeout for a request.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A port that is served by a thread of its own until this is dropped or ended.
+/// A port that is served by its own thread until this handle is dropped or ended.
 pub(super) struct Plane {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl Plane {
-    /// Serves `routes` on a port, within the limits of every such port, and pages to those who speak plain HTTP.
+    /// Serves gRPC `routes` on a port, with the common limits, and `pages` to plain HTTP clients.
     fn serve(name: &'static str, listener: TcpListener, routes: Routes, pages: Option<Pages>) -> io::Result<Self> {
-        // It moves to the reactor of the other thread.
+        // The listener moves to the new thread's reactor.
         let listener = listener.into_std()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = oneshot::channel();
@@ -51,7 +51,7 @@ impl Plane {
                         .map_err(io::Error::other)
                 };
                 tokio::select! {
-                    // Dropped is as good as said.
+                    // Dropping the sender also stops the server.
                     _ = stopped => {}
                     ended = served => {
                         if let Err(error) = ended {
@@ -69,7 +69,7 @@ impl Plane {
     pub(super) async fn end(mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // A panic there was said by the thread.
+            // A panic has already been printed by the thread.
             drop(tokio::task::spawn_blocking(move || thread.join()).await);
         }
     }
@@ -79,7 +79,7 @@ fn limited() -> Grpc {
     Grpc::builder().concurrency_limit_per_connection(REQUESTS_PER_CONNECTION)
 }
 
-/// Both ports.
+/// Starts serving the control and management ports.
 pub(super) async fn serve(
     server: Arc<Server>,
     control: TcpListener,

@@ -1,9 +1,9 @@
-//! Configuration changes that wait to be put to the MDM, all of a server's together.
+//! The PG configuration changes of all of a server's devices that are waiting to be sent to the MDM.
 //!
-//! Pure. Of a group's proposals the one for the newest epoch counts, and of those the last. One that was never put to an MDM can be
-//! withdrawn: it can never commit. A joiner that is gone before its join was put is taken back at once, so that nobody's writes wait
-//! for it (S3: from proposing on it counts until the outcome is known). What was put, and not answered, may have committed: only
-//! the MDM ends that.
+//! Pure. For each PG only the last proposal for the newest epoch is kept. A proposal that was never sent can be
+//! withdrawn, because it cannot commit. So if a joiner disconnects before its join is sent, the join is withdrawn at
+//! once and writes do not wait for it (S3: a joiner counts from the proposal until the outcome is known). A proposal
+//! that was sent but not answered may have committed, and only the MDM can resolve it.
 
 use std::collections::HashMap;
 
@@ -11,12 +11,12 @@ use pflex_proto::ids::{DeviceId, Epoch, Member, PgId};
 
 use crate::replication::{Proposal, ProposalReason};
 
-/// What data threads ask for.
+/// A request from a data thread.
 #[derive(Debug)]
 pub(super) enum Asked {
-    /// To propose this.
+    /// Queues a proposal.
     Make(DeviceId, Proposal),
-    /// Not to propose that this one is in sync, if that was not done yet.
+    /// Withdraws the unsent proposals that would add this joiner to an in-sync set.
     Withdraw(DeviceId, Member),
 }
 
@@ -27,7 +27,7 @@ struct Waiting {
     put: bool,
 }
 
-/// See the module.
+/// The undecided proposal of each PG.
 #[derive(Debug, Default)]
 pub(super) struct Proposals(HashMap<PgId, Waiting>);
 
@@ -36,7 +36,7 @@ impl Proposals {
         self.0.is_empty()
     }
 
-    /// Takes one in; returns the groups whose proposals are never made, with their epochs.
+    /// Handles a request. Returns the PG and expected epoch of each proposal that it withdrew.
     pub(super) fn take(&mut self, asked: Asked) -> Vec<(PgId, Epoch)> {
         match asked {
             Asked::Make(device, proposal) => {
@@ -56,18 +56,18 @@ impl Proposals {
         }
     }
 
-    /// Whether nothing but joins waits.
+    /// Returns whether all queued proposals are joins.
     pub(super) fn are_joins(&self) -> bool {
         self.0.values().all(|waiting| matches!(waiting.proposal.reason, ProposalReason::JoinerSynced(_)))
     }
 
-    /// All of them, which are put to the MDM now.
+    /// Marks all proposals as sent and returns them.
     pub(super) fn put(&mut self) -> Vec<(DeviceId, Proposal)> {
         self.0.values_mut().for_each(|waiting| waiting.put = true);
         self.0.values().map(|waiting| (waiting.device, waiting.proposal.clone())).collect()
     }
 
-    /// They are decided.
+    /// Removes all proposals, once the MDM has decided them.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -108,7 +108,7 @@ mod tests {
         // No answer came.
         assert_eq!(proposals.take(Asked::Withdraw(DeviceId(1), member(3))), [], "it may have committed");
         assert_eq!(proposals.put().len(), 2, "and is put again");
-        // The same group's next one was not.
+        // The same PG's next proposal has not been sent, so it can be withdrawn.
         assert_eq!(proposals.take(proposal(2, 6, ProposalReason::JoinerSynced(member(3)))), []);
         assert_eq!(proposals.take(proposal(2, 5, ProposalReason::Activation)), []);
         assert_eq!(proposals.take(Asked::Withdraw(DeviceId(1), member(3))), [(pg(2), Epoch(6))]);

@@ -1,7 +1,7 @@
-//! What this server says of its placement groups after a restore from backup, before it registers (S19).
+//! Reports this server's PG configurations to the MDM after a restore from backup, before it registers (S19).
 //!
-//! A device tells the newest configuration of each group that it acted in, in parts of [`PART`], and is heard with its last
-//! part. It is told anew from the beginning whenever the answer does not come; the MDM takes the newest.
+//! Each device reports the newest configuration that it acted in for each PG, in parts of [`PART`]. The report counts
+//! once its last part has arrived. If a reply is missing, the report starts over; the MDM uses the newest.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use pflex_proto::{
 use super::devices::OpenDevice;
 use crate::store::RememberedConfig;
 
-/// Groups in one message: 100 KiB. A device of 65,536 groups sends 64 of them.
+/// PGs per message: 100 KiB. A device with 65,536 PGs sends 64 messages.
 const PART: usize = 1_024;
-/// Volumes in one message: 50 KiB, as a rule.
+/// Tree ids per message: typically 50 KiB.
 const VOLUMES: usize = 16_384;
-/// Bytes of trees with layers in one message. The largest tree has about as many.
+/// Bytes of layer trees per message, about the size of the largest tree.
 const TREE_BYTES: usize = 512 << 10;
-/// For one part.
+/// Timeout for one part.
 const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
 
-/// Who reports, and to which generation.
+/// The reporting server, and the cluster generation that it reports to.
 pub(super) struct Reporter<'a> {
     pub(super) client: &'a MdmClient,
     pub(super) name: &'a str,
@@ -32,15 +32,15 @@ pub(super) struct Reporter<'a> {
 }
 
 impl Reporter<'_> {
-    /// Tells all that a device knows.
+    /// Reports a device's PG configurations and trees.
     ///
     /// # Errors
-    /// What the MDM says; the caller begins again.
+    /// If a call to the MDM fails; the caller then starts over.
     pub(super) async fn report(&self, OpenDevice { store, opened, .. }: &OpenDevice) -> Result<(), MdmError> {
         let superblock = &opened.superblock;
         let trees: Vec<u64> = store.vtrees().into_iter().map(|tree| tree.0).collect();
         let layered = in_parts(&opened.trees);
-        // An emptied device has nothing to say, and says that.
+        // A reinitialised device has nothing to report, and sends one empty part.
         let parts = opened.configs.len().div_ceil(PART).max(trees.len().div_ceil(VOLUMES)).max(layered.len()).max(1);
         for number in 0..parts {
             let groups = opened.configs.chunks(PART).nth(number).unwrap_or_default();
@@ -70,7 +70,7 @@ impl Reporter<'_> {
     }
 }
 
-/// The trees with layers (L13), in parts that fit into a message.
+/// Splits the layer trees (L13) into parts that each fit into a message.
 fn in_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
     let (mut parts, mut room): (Vec<Vec<KnownTree>>, usize) = (Vec::new(), 0);
     for tree in trees {

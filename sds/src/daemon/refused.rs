@@ -1,7 +1,7 @@
-//! Brings the counts of refused tokens to the MDM: those of all devices together, by source, each once.
+//! Reports the counts of refused tokens to the MDM, summed over all devices by source.
 //!
-//! What cannot be told is kept and added to. An answer that is lost for longer than one call is patient may count a report
-//! twice; none is lost while this process lives.
+//! Counts that cannot be delivered are kept and accumulate, so none is lost while this process runs. A report may be
+//! counted twice if its reply is lost for longer than the call's timeout.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,16 +12,17 @@ use tracing::warn;
 
 use super::Server;
 
-/// Reports that wait: those of 64 devices, one each 5 s, for a minute.
+/// Queue capacity: enough for a minute of reports from 64 devices, one every 5 s.
 pub(super) const QUEUE: usize = 1_024;
-/// Sources told apart while no MDM answers; beyond it they are counted as one. As many as the MDM keeps.
+/// Maximum number of sources tracked while no MDM answers, the same as the MDM's limit. Further sources are counted as
+/// one.
 const MAX_SOURCES: usize = 4_096;
-/// For one report; then what has come meanwhile is added to it.
+/// Timeout for one report. The retry includes the counts that arrived meanwhile.
 const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
-/// After one that did not get through.
+/// Delay after a failed report.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Until all data threads are gone.
+/// Reports the counts from `queue` until all data threads have ended.
 pub(super) async fn run(server: Arc<Server>, mut queue: mpsc::Receiver<Vec<BadTokens>>) {
     let mut waiting = Waiting::default();
     loop {
@@ -51,7 +52,7 @@ async fn note(server: &Server, sources: Vec<BadTokens>) -> Result<(), MdmError> 
     server.client.write(PATIENCE, call).await.map(drop)
 }
 
-/// Not told yet, by SDC and address.
+/// The unreported counts, by SDC and address.
 #[derive(Debug, Default)]
 struct Waiting(BTreeMap<(u32, String), BadTokens>);
 
@@ -60,7 +61,7 @@ impl Waiting {
         for more in more {
             let own = (more.sdc_id, more.address.clone());
             let fits = self.0.len() < MAX_SOURCES || self.0.contains_key(&own);
-            // Without an address: of sources that are not told apart.
+            // The key without an address collects the sources beyond the limit.
             let key = if fits { own } else { Default::default() };
             let (sdc_id, address) = key.clone();
             let sum = self.0.entry(key).or_insert_with(|| BadTokens { sdc_id, address, ..Default::default() });

@@ -1,5 +1,5 @@
-//! What an SDS says when it registers: first who it is, and then which devices it has opened. A restored cluster gets the
-//! catalog before the first step and the devices' configurations before the second (S19).
+//! Registers an SDS in two steps: first its identity, then the devices that it has opened. A restored cluster gets the
+//! catalog before the first step and the devices' PG configurations before the second (S19).
 
 use std::{
     collections::BTreeSet,
@@ -26,20 +26,20 @@ use super::{
     recovery::Reporter,
 };
 
-/// Between two attempts to report and register with a cluster that is restored meanwhile.
+/// Delay between attempts to report to, and register with, a restored cluster.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Between offers of the catalog while the introduction is not answered.
+/// Interval between offers of the catalog while the introduction is unanswered.
 const OFFER_EVERY: Duration = Duration::from_secs(1);
 
-/// What registering the devices gives.
+/// The result of registering the devices.
 pub(super) struct Devices {
-    /// Their ids, in the order they were given in.
+    /// The device ids, in the order in which the devices were passed.
     pub(super) ids: Vec<DeviceId>,
     /// The revision of the map that has this registration.
     pub(super) registered: Revision,
     /// The generation of the cluster that is followed from now on.
     pub(super) generation: ClusterGeneration,
-    /// As they were registered, with their ids.
+    /// The devices as registered, with their ids.
     pub(super) rows: Vec<RegisteredDevice>,
 }
 
@@ -57,26 +57,26 @@ fn row(OpenDevice { file, store, opened }: &OpenDevice) -> RegisteredDevice {
     }
 }
 
-/// Who registers.
+/// The server process that registers, and its MDM client.
 pub(super) struct Registration<'a> {
     pub(super) config: &'a SdsConfig,
     pub(super) client: &'a MdmClient,
     pub(super) process: ProcessId,
     pub(super) addresses: pb::Addresses,
-    /// The generation of the restored cluster that has the catalog, or a newer one; 0: none.
+    /// The newest generation of a restored cluster that was offered the catalog; 0 if none.
     pub(super) offered_to: AtomicU64,
 }
 
 impl Registration<'_> {
-    /// Learns the cluster, this server's id, and which life of its devices registered last, before any device is opened.
-    /// Nothing is registered: the cluster goes on with what it knows of this server's devices, so that a restart does not
-    /// cost their copies' place (S2).
+    /// Fetches the cluster id, this server's id and the last registered incarnation of its devices, before any device
+    /// is opened. Registers nothing: the cluster keeps its records of this server's devices, so that a restart does not
+    /// evict their replicas (S2).
     pub(super) async fn introduce(&self, identity: &mut Identity) -> Result<Terms, SdsError> {
         let introduced = self.introduction(identity).await;
         let Registered { cluster, reply } = introduced.map_err(|error| self.explain(error))?;
         identity.join(cluster)?;
         let life = |device: KnownDevice| {
-            // An id that is none is of no device here.
+            // Entries with an invalid uuid are skipped: they match no device here.
             let heard = Heard {
                 incarnation: Incarnation(device.incarnation),
                 journal_groups: device.journal_groups,
@@ -90,8 +90,8 @@ impl Registration<'_> {
         Ok(Terms { cluster, sds: SdsId(reply.id), heard, removed_below, removed_above, emptied: BTreeSet::new() })
     }
 
-    /// Registers the opened devices, after the cluster has heard what it waits for. From here on its generation is
-    /// followed, and no older one.
+    /// Registers the opened devices, after sending any reports that a restored cluster is waiting for. From then on the
+    /// server follows that cluster generation and no older one.
     pub(super) async fn devices(&self, identity: &mut Identity, open: &[OpenDevice]) -> Result<Devices, SdsError> {
         let mut logged = String::new();
         loop {
@@ -141,7 +141,7 @@ impl Registration<'_> {
         Ok(Ok(Devices { ids, registered: Revision(reply.revision), generation, rows }))
     }
 
-    /// Registers one more beside those that are registered already, in the same life.
+    /// Registers one more device alongside those that this process has already registered.
     pub(super) async fn another(
         &self,
         identity: &Identity,
@@ -190,7 +190,8 @@ impl Registration<'_> {
         }
     }
 
-    /// For a server that the restored cluster does not know: its introduction is retried until a catalog has added it.
+    /// Keeps offering the catalog. If a restored cluster does not know this server, its introduction is retried until a
+    /// catalog has added it.
     async fn keep_offering(&self, identity: &Identity) -> Infallible {
         loop {
             tokio::time::sleep(OFFER_EVERY).await;
@@ -209,7 +210,8 @@ impl Registration<'_> {
         Ok(())
     }
 
-    /// Without devices it only introduces itself. Only what no waiting can cure is an error.
+    /// Registers `devices`, or only introduces the server if that is `None`. Retries until success or a permanent
+    /// error.
     async fn register(
         &self,
         identity: &Identity,

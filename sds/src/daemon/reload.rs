@@ -1,13 +1,14 @@
-//! Devices that come while the server runs: the configuration is read again, and each entry that is not served yet is opened,
-//! registered and served, as at the start. One that is refused is named, and the others serve on.
+//! Adds devices while the server runs. The configuration is reread, and each entry that is not yet in service is
+//! opened, registered and served, as at startup. A refused device is reported, and the others keep serving.
 //!
-//! Devices that were refused because they lack something are taken in the same way when they are whole again, or begin anew
-//! (`incomplete`). So is a disk that was missing or busy, once it is available.
+//! Incomplete devices are added the same way once they are complete again or may be reinitialised (`incomplete`). So is
+//! a disk that was missing or busy, once it is available.
 //!
-//! A device that was removed from the cluster is closed: the cluster would refuse to register any other one beside it.
+//! A device that was removed from the cluster is closed, because the MDM would refuse to register any other device
+//! alongside it.
 //!
-//! Nothing else of the configuration changes before a restart. A device whose entry is gone and that the cluster still has stays:
-//! it is drained and removed (`pflex device drain`), or lost.
+//! All other configuration changes need a restart. A device whose entry is gone stays in service while the cluster
+//! still has it, until it is drained and removed (`pflex device drain`) or lost.
 
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
@@ -35,10 +36,10 @@ use crate::{
     worker::Report,
 };
 
-/// For a removed device to end: a disk that hangs must not keep the next one from coming.
+/// Timeout for closing a removed device, so that a hung disk cannot block adding the next one.
 const CLOSING: Duration = Duration::from_secs(10);
 
-/// When to read the configuration again, and how.
+/// The trigger for rereading the configuration, and the function that reads it.
 pub struct Reload {
     asked: mpsc::Receiver<()>,
     read: Box<dyn Fn() -> Result<SdsConfig, String> + Send + Sync>,
@@ -51,7 +52,7 @@ impl fmt::Debug for Reload {
 }
 
 impl Reload {
-    /// Reads with `read` whenever something comes.
+    /// Creates a reloader that calls `read` for each message on `asked`.
     pub fn new(
         asked: mpsc::Receiver<()>,
         read: impl Fn() -> Result<SdsConfig, String> + Send + Sync + 'static,
@@ -60,28 +61,29 @@ impl Reload {
     }
 }
 
-/// What a device needs to serve here.
+/// The state needed to add devices to a running server.
 pub(super) struct Newcomers<'a> {
     pub(super) server: &'a Arc<Server>,
     pub(super) config: &'a SdsConfig,
-    /// None: no device is open, and what they share may not be the right one.
+    /// The shared metadata store; `None` if no device is open and the store on disk may be the wrong one.
     pub(super) meta: Option<Arc<dyn MetaStore>>,
     pub(super) registration: Registration<'a>,
     pub(super) identity: &'a mut Identity,
-    /// As last registered, and the first revision of the map that has it.
+    /// The devices as last registered, and the first map revision that has that registration.
     pub(super) rows: Vec<RegisteredDevice>,
     pub(super) registered: Revision,
     pub(super) reports: mpsc::Sender<Report>,
-    /// Has not looked at any map yet.
+    /// Never marked as seen, so each clone starts with the current map.
     pub(super) watcher: map::Watcher,
-    /// The entries that are served, for when the process opens its devices anew.
+    /// The device entries in service, kept for when the process reopens its devices.
     pub(super) entries: &'a mut Vec<DeviceFile>,
-    /// Devices that begin anew if they are incomplete, for when the process opens its devices anew.
+    /// Devices to reinitialise if they are incomplete, kept for when the process reopens its devices.
     pub(super) emptied: &'a mut BTreeSet<DeviceUuid>,
 }
 
 impl Newcomers<'_> {
-    /// Until it is dropped, or all devices are to be opened anew, for the reason that it returns: that is so while none is open.
+    /// Handles reloads and polls refused devices. Returns, with the reason, only if no device is open and all should be
+    /// reopened.
     pub(super) async fn run(mut self, reload: &mut Reload) -> String {
         let mut feeds = JoinSet::new();
         feeds.spawn(track_map_revision(Arc::clone(self.server), self.watcher.clone()));
@@ -92,7 +94,7 @@ impl Newcomers<'_> {
                 asked = reload.asked.recv(), if may_be_asked => match asked {
                     Some(()) => {
                         self.read_again(reload, &mut feeds).await;
-                        // Others may be refused now.
+                        // The set of refused devices may have changed.
                         incomplete = Incomplete::watch(self.config, &self.server.refused()).await;
                     }
                     None => may_be_asked = false,
@@ -106,7 +108,8 @@ impl Newcomers<'_> {
         }
     }
 
-    /// Takes in refused devices that are whole again, and those that may begin anew.
+    /// Adds the refused devices that have become usable or may be reinitialised. Returns a reason if all devices must
+    /// be reopened instead.
     async fn look_again(&mut self, incomplete: &mut Incomplete, feeds: &mut JoinSet<()>) -> Option<String> {
         let refused = self.server.refused();
         let news = incomplete.look(self.server, self.config, &refused).await;
@@ -116,7 +119,8 @@ impl Newcomers<'_> {
             if news.changed {
                 return Some("the files that its devices lacked may be back".to_owned());
             }
-            // One that is needed waits for the right directory, and nothing is made in its place before.
+            // While any device's data is still needed, wait for the real data directory and create nothing in its
+            // place.
             let all = refused.iter().filter(|device| device.incomplete.is_some()).all(may_begin);
             return (all && !news.emptied.is_empty()).then(|| "nobody needs what its devices hold".to_owned());
         }
@@ -151,7 +155,8 @@ impl Newcomers<'_> {
     }
 
     async fn close_removed(&mut self) {
-        // A cluster that was restored may not know a device of after the backup, and is to hear of it (S19).
+        // A restored cluster may not know a device added after the backup. That device must be reported, not closed
+        // (S19).
         let is_newer =
             |map: &Arc<ClusterMap>| map.generation == self.server.generation && map.revision >= self.registered;
         let Some(map) = self.watcher.borrow().clone().filter(is_newer) else { return };
@@ -175,7 +180,8 @@ impl Newcomers<'_> {
         }
     }
 
-    /// Otherwise a disk that appears later under the path of a deleted entry would be opened, or formatted.
+    /// Forgets missing or busy disks whose entry was deleted. Otherwise a disk that appears under that path would be
+    /// opened, or formatted.
     fn stop_waiting_for_unconfigured(&mut self, fresh: &SdsConfig) {
         for device in self.server.refused().iter().filter(|device| device.missing || device.busy) {
             let path = &device.file.path;
@@ -186,7 +192,7 @@ impl Newcomers<'_> {
         }
     }
 
-    /// Says what is in the file and not done.
+    /// Warns about configuration changes that a reload does not apply.
     fn compare(&self, fresh: &SdsConfig) {
         let of = |config: &SdsConfig| {
             let SdsConfig { name, mdm, data_dir, data, control, management, busy_poll, devices: _ } = config.clone();
@@ -218,7 +224,7 @@ impl Newcomers<'_> {
                 "the devices of this server wait for what they lack, and this one is not taken in before".to_owned();
             return Err(SdsError::Device { path: file.path, source: OpenError::Waits { what } });
         };
-        // What has registered since this process started counts, too.
+        // Fetch the MDM's records again, to include what has registered since this process started.
         let terms = Terms { emptied: self.emptied.clone(), ..self.registration.introduce(self.identity).await? };
         let (cluster, sds, wanted) = (terms.cluster, terms.sds, file.clone());
         let opening = tokio::task::spawn_blocking(move || devices::open_one(&wanted, &terms, &meta));
@@ -239,7 +245,8 @@ impl Newcomers<'_> {
         };
         let handle = common.start(id, open)?;
         feeds.spawn(feed_maps(Arc::clone(self.server), handle.clone(), self.watcher.clone()));
-        // No await since the thread was made: whoever stops the devices finds it here.
+        // There is no await between starting the thread and this line, so shutdown always finds the device in the
+        // roster.
         self.server.roster.add(handle, &path);
         self.emptied.remove(&opened_uuid);
         self.entries.retain(|entry| entry.path != path);

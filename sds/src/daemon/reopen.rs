@@ -1,8 +1,8 @@
-//! A copy that could not apply a write, and is the only one in sync, can be replaced by no other: its group is served by
-//! nobody until the device is opened anew and recovers from its journal (S4). So all devices of this process are opened
-//! anew, as after its restart: the others lose some seconds by it, and no data.
+//! Reopens the devices when a PG's only in-sync replica could not apply a write. No other replica can replace it, so
+//! the PG is unavailable until the device is reopened and recovers from its journal (S4). All devices of the process
+//! are reopened, as in a restart; the healthy ones lose a few seconds of service and no data.
 //!
-//! A disk that is broken for good fails again, or is refused when it is opened. Each try waits longer than the one before.
+//! A permanently broken disk fails again, or is refused when opened, so the attempts back off exponentially.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use pflex_common::clock::MonotonicTime;
 
 use super::Server;
 
-/// Before the first try: a device that was just opened takes that long to serve.
+/// Minimum time in service before the first attempt: a freshly opened device needs this long to start serving.
 const FIRST: Duration = Duration::from_secs(5);
-/// Between tries that do not help.
+/// Maximum backoff between attempts.
 const MOST: Duration = Duration::from_secs(600);
-/// Between two looks.
+/// Interval between checks for stuck PGs.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// How long a device serves at least before it is opened anew.
+/// The current backoff: the minimum time in service before the devices are reopened.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pause(Duration);
 
@@ -28,14 +28,14 @@ impl Default for Pause {
 }
 
 impl Pause {
-    /// After a device has served for that long.
+    /// Updates the backoff for an attempt made after `served` in service.
     fn tried(&mut self, served: Duration) {
-        // One that went well for so long has another trouble now.
+        // After so long in service this is a new failure, so reset the backoff.
         self.0 = if served > MOST { FIRST } else { (self.0 * 2).min(MOST) };
     }
 }
 
-/// Returns, with the reason, when the devices should be opened anew.
+/// Waits until the devices should be reopened, and returns the reason.
 pub(super) async fn needed(server: &Server, pause: &mut Pause) -> String {
     let began = MonotonicTime::now();
     loop {

@@ -1,4 +1,5 @@
-//! What data threads report: configuration changes for the MDM to decide, token uses, refused tokens, keys they lack.
+//! Handles the data threads' reports: configuration proposals for the MDM, token usage, refused tokens and unknown
+//! signing keys.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,25 +26,26 @@ use crate::{
     worker::{Command, Report},
 };
 
-/// Reports taken at once: proposals among them go to the MDM in one call.
+/// Maximum number of reports processed at once. The proposals among them go to the MDM in one call.
 const BATCH: usize = 1024;
-/// A proposal is made until it is decided. The MDM may be away for long; this only bounds one exactly-once request.
+/// Timeout for one exactly-once request. Proposals are retried until decided, however long the MDM is unavailable.
 const PROPOSAL_PATIENCE: Patience = Patience::within(Duration::from_secs(3600));
-/// Joins of a server are proposed together, this long after the first (S25): after an outage there are thousands, and each
-/// command of the log reaches every watcher of the map. What a stall waits for goes at once, and takes them along.
+/// A server's joins are batched for this long after the first (S25): after an outage there are thousands, and each Raft
+/// command reaches every map watcher. Any other proposal may be blocking IO, so it is sent at once, with the queued
+/// joins.
 const JOIN_WINDOW: Duration = Duration::from_millis(200);
-/// Between two attempts, doubling: a server that the MDM refuses for good must not fill its log.
+/// Initial delay between attempts. It doubles, so that a server that the MDM keeps refusing does not flood the log.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PROPOSAL_PAUSE: Duration = Duration::from_secs(5);
-/// After the keys were fetched: who invents key ids must not make this server ask the MDM for each. A client with a token of a
-/// key that is newer than that comes again.
+/// Minimum interval between key fetches, so that forged key ids cannot make this server flood the MDM. A client whose
+/// token has a key newer than the last fetch retries.
 const KEYS_PAUSE: Duration = Duration::from_millis(250);
-/// Tokens in one ACK: in per-io mode each operation has one. A quarter of what a command may carry.
+/// Tokens per ACK, a quarter of what a command may carry. In per-io mode every operation has its own token.
 const ACK_BATCH: usize = 4096;
-/// Accounting may be lost, never late.
+/// Timeout for an ACK. Usage records are dropped rather than delivered late.
 const ACK_PATIENCE: Patience = Patience::within(Duration::from_secs(10));
 
-/// Until all data threads are gone.
+/// Processes reports until all data threads have ended.
 pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>) {
     let mut batch = Vec::new();
     let mut acking: Option<JoinHandle<()>> = None;
@@ -63,7 +65,7 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
                 }
                 Report::UnknownKey => unknown_key = true,
                 Report::Uses(more) => uses.extend(more),
-                // Nobody waits for a count: proposals, which others wait for, come through here.
+                // Never block on these counts: proposals, which IO waits for, pass through the same loop.
                 Report::BadTokens(more) => {
                     if bad_tokens.try_send(more).is_err() {
                         warn!("refused tokens were not reported: too many reports wait");
@@ -78,7 +80,7 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
                 tokio::time::sleep(KEYS_PAUSE).await;
             }));
         }
-        // One ACK at a time; while it is on its way, uses of one more round are dropped rather than queued.
+        // Only one ACK is in flight at a time. Usage that arrives meanwhile is dropped rather than queued.
         if !uses.is_empty() && acking.as_ref().is_none_or(JoinHandle::is_finished) {
             acking = Some(tokio::spawn(ack(Arc::clone(&server), uses)));
         }
@@ -94,7 +96,7 @@ async fn ack(server: Arc<Server>, uses: Vec<TokenUse>) {
             async move { TokensClient::new(connection).ack(request).await }
         };
         if let Err(error) = server.client.write(ACK_PATIENCE, call).await {
-            // The others would wait as long; what is counted next is told next.
+            // Drop the remaining batches, which would time out too. Later usage goes into the next ACK.
             return warn!(%error, "token uses were not reported");
         }
     }
@@ -139,7 +141,7 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<Asked>) {
                     decided(&server, *device, proposal, &result);
                 }
             }
-            // A command in the log was refused: that is a verdict.
+            // The refusal came from a committed Raft command, so it is final: another process has replaced this one.
             Err(error) if error.reason() == Some(Reason::StaleEpoch) => {
                 return server.takeover.declare(error.to_string());
             }
@@ -152,16 +154,19 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<Asked>) {
     }
 }
 
-/// Tells the core that a proposal can never commit. Only where the epoch still stands: where it has moved on, an earlier
-/// attempt of this very proposal may be what moved it, and the configuration that the map brings decides (S3). What is
-/// accepted is told at once: an activation (S11), or the configuration that was made, which the map may bring seconds later when
-/// it is the network that is ill. MDMs of before do not say it, and then the map does.
+/// Passes the MDM's decision on a proposal to the data thread.
+///
+/// A rejection is passed on only if the epoch is unchanged. Otherwise an earlier attempt of the same proposal may have
+/// advanced it, and the map's configuration decides (S3). An acceptance is passed on at once, as an activation (S11) or
+/// the new configuration, because the map may be seconds late on a bad network. Older MDMs do not return the
+/// configuration; then the map delivers it.
 fn decided(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgProposalResult) {
     let (pg, expected_epoch) = (proposal.pg, proposal.expected_epoch);
     if result.accepted {
         match proposal.reason {
             ProposalReason::Activation => tell(server, device, Command::Activated { pg, epoch: expected_epoch }),
-            // In the new epoch the joiner must answer, and it has that from the map alone: until then the old one goes on.
+            // The joiner must answer in the new epoch, and learns of it only from the map. Until then the old epoch
+            // continues.
             ProposalReason::JoinerSynced(_) => {}
             ProposalReason::BackupSilent(_)
             | ProposalReason::BackupCannotApply(_)
@@ -183,7 +188,7 @@ fn decided(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgPr
     tell(server, device, Command::ProposalRejected { pg, expected_epoch });
 }
 
-/// Not waited for: a device that hangs must not hold up the proposals of others. It proposes nothing meanwhile.
+/// Sends a command to a device from a separate task, so that a hung device cannot delay the proposals of others.
 fn tell(server: &Server, device: DeviceId, command: Command) {
     if let Some(handle) = server.devices().iter().find(|handle| handle.own.device == device).cloned() {
         tokio::spawn(async move { handle.send(command).await });
@@ -203,7 +208,8 @@ async fn propose(server: &Server, asked: &[(DeviceId, Proposal)]) -> Result<Reco
     server.client.write(PROPOSAL_PATIENCE, call).await
 }
 
-/// The proposer stays primary, unless it proposes to leave or that another one leads.
+/// Builds the protobuf form of a proposal. The proposer stays primary, unless it proposes its own removal or another
+/// primary.
 fn message(device: DeviceId, proposal: &Proposal) -> PgProposal {
     let stays = proposal.in_sync.iter().find(|member| member.device == device);
     let primary = stays.or(proposal.in_sync.first()).map_or(0, |member| member.device.0);

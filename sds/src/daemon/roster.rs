@@ -7,7 +7,7 @@ use pflex_proto::ids::{DeviceId, Revision};
 use super::devices::RefusedDevice;
 use crate::worker::DeviceHandle;
 
-/// See the module. Whoever asks gets those of this moment.
+/// The shared list of open and refused devices. Readers get a copy of the current state.
 #[derive(Debug)]
 pub(crate) struct Roster(RwLock<Rows>);
 
@@ -15,7 +15,7 @@ pub(crate) struct Roster(RwLock<Rows>);
 struct Rows {
     open: Arc<[DeviceHandle]>,
     refused: Vec<RefusedDevice>,
-    /// Of the newest map that the process has received.
+    /// The revision of the newest map that the process has received.
     map_revision: Revision,
 }
 
@@ -32,18 +32,18 @@ impl Roster {
         how(&mut self.0.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Those that serve, the newest last.
+    /// Returns the open devices, the newest last.
     pub(super) fn open(&self) -> Arc<[DeviceHandle]> {
         self.look(|rows| Arc::clone(&rows.open))
     }
 
-    /// Configured, and out of service.
+    /// Returns the configured devices that could not be opened.
     pub(super) fn refused(&self) -> Vec<RefusedDevice> {
         self.look(|rows| rows.refused.clone())
     }
 
-    /// The newest revision that every data thread has confirmed. Without data threads nothing was admitted, and one that starts
-    /// later begins with the newest map, so that map is confirmed as it arrives (S20).
+    /// Returns the newest revision that every data thread has confirmed. Without data threads the newest map counts as
+    /// confirmed (S20): no request was admitted, and a thread that starts later begins with that map.
     pub(super) fn confirmed(&self) -> Revision {
         self.look(|rows| rows.open.iter().map(|device| device.counters.confirmed()).min().unwrap_or(rows.map_revision))
     }
@@ -52,7 +52,7 @@ impl Roster {
         self.change(|rows| rows.map_revision = revision);
     }
 
-    /// Another one serves; if it was refused before, it is no more.
+    /// Adds an open device, and clears any earlier refusal of its path.
     pub(super) fn add(&self, device: DeviceHandle, path: &std::path::Path) {
         self.change(|rows| {
             rows.open = rows.open.iter().cloned().chain([device]).collect();
@@ -60,7 +60,7 @@ impl Roster {
         });
     }
 
-    /// This one serves no longer.
+    /// Removes a device from the open ones.
     pub(super) fn remove(&self, device: DeviceId) {
         self.change(|rows| rows.open = rows.open.iter().filter(|open| open.own.device != device).cloned().collect());
     }

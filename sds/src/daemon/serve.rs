@@ -1,5 +1,5 @@
-//! One life of the server, phase by phase: it takes its ports, learns who it is, opens and registers its devices, starts their
-//! data threads and its own tasks, serves until something ends that, and closes its devices.
+//! One run of the server, phase by phase: it binds its ports, learns its identity, opens and registers its devices,
+//! starts the data threads and background tasks, serves until it must stop or restart, and closes its devices.
 
 use std::{
     collections::BTreeSet,
@@ -33,17 +33,17 @@ use crate::{
     worker::{DeviceHandle, Report},
 };
 
-/// Reports that may wait for the MDM: proposals of all groups of all devices fit.
+/// Capacity of the report queue: enough for a proposal from every PG of every device.
 const MAX_REPORTS: usize = 4096;
 
-/// What devices get to close cleanly, when others wait for it or nobody does any more.
+/// Timeout for closing the devices when they must be reopened or this process has been superseded.
 const BOUNDED_STOP: Duration = Duration::from_secs(5);
-/// For others to take over from a server that is stopped.
+/// Timeout for handing the PGs over to other servers at shutdown.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(2);
-/// How often the map in force is looked at meanwhile.
+/// Interval at which the confirmed map revision is polled during that handover.
 const CONFIRM_POLL: Duration = Duration::from_millis(10);
 
-/// Until `shutdown`, or until all devices are to be opened anew.
+/// Serves until `shutdown`, or until all devices must be reopened.
 pub(super) async fn serve(
     config: SdsConfig,
     reload: &mut Reload,
@@ -92,7 +92,7 @@ pub(super) async fn serve(
     });
 
     let _published = metrics::publish(&server);
-    // Longer than `shutdown`: who stops follows the map until others have taken over.
+    // The map watch outlives `shutdown`: a stopping server follows the map until other servers have taken over.
     let until = Shutdown::new();
     let watching = until.clone().drop_guard();
     let watcher = map::watch(server.client.clone(), ComponentKind::Sds, id.0, until);
@@ -134,7 +134,7 @@ pub(super) async fn serve(
     Ending { anew, superseded }.end(&server, &shutdown, tasks, planes).await
 }
 
-/// The ports of the process. They are taken before anything else.
+/// The listeners of the process, which are bound before anything else happens.
 struct Ports {
     data: TcpListener,
     control: TcpListener,
@@ -150,7 +150,7 @@ impl Ports {
         })
     }
 
-    /// Where others reach them.
+    /// Returns the addresses to advertise for these ports.
     fn addresses(&self, config: &SdsConfig) -> Addresses {
         Addresses {
             data: reachable_at(&config.data, &self.data).to_string(),
@@ -161,7 +161,7 @@ impl Ports {
     }
 }
 
-/// What the server knows of itself before it has asked any MDM.
+/// The server's local state, before it has contacted any MDM.
 struct Known {
     identity: Identity,
     client: MdmClient,
@@ -176,7 +176,8 @@ impl Known {
         let without_dir = looking.await.expect("looking does not panic");
         let name = format!("sds {}", config.name);
         let (identity, client) = match &without_dir {
-            // Remembers the members: the configured ones may all have been replaced when this process starts again.
+            // The client persists the MDM members, because all configured ones may have been replaced by the next
+            // start.
             None => (
                 Identity::open(&config.data_dir)?,
                 MdmClient::with_memory(name, config.mdm.clone(), config.data_dir.join("mdms")),
@@ -189,7 +190,7 @@ impl Known {
     }
 }
 
-/// Opens the devices between the two halves of the registration: first who this server is, then which devices it has.
+/// Opens the devices between the two registration steps: after introducing the server, before registering its devices.
 async fn open(
     registration: &Registration<'_>,
     identity: &mut Identity,
@@ -220,7 +221,7 @@ fn start_devices(
     ids.into_iter().zip(open).map(start).collect()
 }
 
-/// What goes on beside the data threads until the end.
+/// Starts the background tasks that run alongside the data threads.
 fn start_tasks(
     server: &Arc<Server>,
     watcher: &map::Watcher,
@@ -241,8 +242,8 @@ fn start_tasks(
     tasks
 }
 
-/// Has others take over before this server ends, so that its stop is no fault and costs no client a wait. A leader that does not
-/// answer, or is too old to know this, finds the server gone as always.
+/// Hands this server's PGs over before it stops, so that the stop is not counted as a failure and no client waits. A
+/// leader that does not answer, or is too old to support this, detects the stop like any failure.
 async fn leave(server: &Server) {
     server.leaving.cancel();
     let request = LeaveRequest { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
@@ -252,7 +253,7 @@ async fn leave(server: &Server) {
     };
     let left = async {
         let without = server.client.read(Patience::within(LEAVE_PATIENCE), call).await?.revision;
-        // Once that map is in force here, the groups have been handed over (S6).
+        // Once that map is in force here, the PGs have been handed over (S6).
         while !server.devices().is_empty() && server.confirmed().0 < without {
             tokio::time::sleep(CONFIRM_POLL).await;
         }
@@ -265,11 +266,11 @@ async fn leave(server: &Server) {
     }
 }
 
-/// Why serving ends, beside what `shutdown` and `Server::restored` say.
+/// Reasons for ending a run, besides `shutdown` and `Server::restored`.
 struct Ending {
-    /// Its devices are to be opened anew.
+    /// The devices must be reopened.
     anew: Option<Ended>,
-    /// Another process of this server has registered.
+    /// Another process has registered as this server.
     superseded: Option<String>,
 }
 
@@ -283,7 +284,8 @@ impl Ending {
         planes: [planes::Plane; 2],
     ) -> Result<Ended, SdsError> {
         let Self { anew, superseded } = self;
-        // Listeners close by process exit only (S8), so the data threads finish first.
+        // Stop the data threads before closing the listeners, because a refused connection counts as proof of death
+        // (S8).
         let reopens = (anew.is_some() || server.restored.is_cancelled()) && !shutdown.is_cancelled();
         let stopping = async {
             let devices = server.devices();
@@ -299,7 +301,7 @@ impl Ending {
                 stopping.await;
                 true
             }
-            // A device that hangs must not keep alive a process of which nothing counts any more, nor the other devices closed.
+            // A hung device must not keep a superseded process alive, nor keep the other devices closed.
             true => tokio::time::timeout(BOUNDED_STOP, stopping).await.is_ok(),
         };
         tasks.shutdown().await;

@@ -1,4 +1,4 @@
-//! Puts a device into service: the data thread of one that was opened and registered, and the maps that it is fed.
+//! Puts an opened and registered device into service: starts its data thread and feeds it cluster maps.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use super::{SdsError, Server, devices::OpenDevice};
 use crate::worker::{self, Command, DeviceHandle, Report, WorkerConfig};
 
-/// What devices that were opened and registered together have in common.
+/// The settings shared by devices that were opened and registered together.
 pub(super) struct Common {
     pub(super) cluster: ClusterId,
     pub(super) sds: SdsId,
@@ -21,7 +21,7 @@ pub(super) struct Common {
 }
 
 impl Common {
-    /// Starts the data thread of a device that the MDM gave this id.
+    /// Records the id that the MDM assigned to a device, and starts its data thread.
     pub(super) fn start(&self, device: DeviceId, open: OpenDevice) -> Result<DeviceHandle, SdsError> {
         let OpenDevice { file, mut store, opened } = open;
         store.registered(device).map_err(|source| SdsError::Device { path: file.path, source })?;
@@ -41,12 +41,12 @@ impl Common {
     }
 }
 
-/// One task for each device: one that hangs must not keep the map from the others.
+/// Forwards each cluster map to one device. Every device has its own task, so that a hung one cannot block the others.
 pub(super) async fn feed_maps(server: Arc<Server>, device: DeviceHandle, mut watcher: map::Watcher) {
     while watcher.changed().await.is_ok() {
         let Some(map) = watcher.borrow_and_update().clone() else { continue };
         if map.generation != server.generation {
-            // S19: no device acts on it before the cluster has heard what this server knows.
+            // S19: the cluster was restored. No device may act on its map before this server has reported its state.
             return server.restored.cancel();
         }
         device.send(Command::Map(map)).await;

@@ -1,9 +1,10 @@
-//! Notices a data thread that has stopped turning its loop: not dead (a panic ends the process), but hung in a system call or
-//! an endless loop. Its device would look healthy for ever, because others send the beats.
+//! Detects a data thread that is hung in a system call or an endless loop (a panic ends the process instead). Its
+//! device would otherwise look healthy forever, because another thread sends the heartbeats.
 //!
-//! The loop counts its turns, one each 50 ms at least, whatever the disk does: it waits for no disk IO, so a slow disk
-//! does not stop it. Only [`HUNG`] without a turn, watched all the time, makes a device unhealthy; a watcher that was away
-//! itself (a stopped process, a machine that slept) starts over. A device that turns again is healthy again.
+//! The event loop counts its iterations, at least one every 50 ms. It never waits for disk IO, so a slow disk does not
+//! stop it. A device becomes unhealthy only after [`HUNG`] without an iteration, continuously observed: if the watchdog
+//! was itself paused (a stopped process, a suspended machine), it starts over. The device is healthy again once its
+//! loop resumes.
 
 use std::{
     collections::BTreeMap,
@@ -17,14 +18,14 @@ use tracing::{error, info};
 
 use super::Server;
 
-/// A thread without a turn for this long is hung: a hundred turns have not happened.
+/// A thread without a loop iteration for this long, a hundred ticks, is hung.
 const HUNG: Duration = Duration::from_secs(5);
-/// Between two looks.
+/// Interval between checks.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A look this late means that the watcher was away as well.
+/// A gap this long between checks means that the watchdog was paused too.
 const AWAY: Duration = Duration::from_secs(2);
 
-/// The view of one data thread.
+/// The watchdog's state for one data thread.
 #[derive(Debug)]
 struct Watchdog {
     turns: u64,
@@ -37,7 +38,7 @@ impl Watchdog {
         Self { turns: 0, since: now, looked: now }
     }
 
-    /// How long the thread has been hung, if it is.
+    /// Records the thread's iteration count. Returns how long the thread has been hung; `None` if it is not.
     fn look(&mut self, now: MonotonicTime, turns: u64) -> Option<Duration> {
         let away = now.since(self.looked) >= AWAY;
         self.looked = now;
@@ -49,7 +50,7 @@ impl Watchdog {
     }
 }
 
-/// Until the process ends.
+/// Watches all data threads until the task is aborted.
 pub(super) async fn run(server: Arc<Server>) {
     let mut dogs: BTreeMap<DeviceId, Watchdog> = BTreeMap::new();
     loop {
@@ -82,7 +83,7 @@ mod tests {
     fn a_slow_loop_is_not_hung_and_one_that_stopped_is() {
         let mut dog = Watchdog::new(at(0));
         for ms in (500..60_000).step_by(500) {
-            // One turn in 4.5 s.
+            // One iteration every 4.5 s.
             assert_eq!(dog.look(at(ms), ms / 4_500), None, "{ms}");
         }
         let turns = 60_000 / 4_500;

@@ -38,7 +38,7 @@ fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("catalog")
 }
 
-/// The newest map in the file; none if there is no file.
+/// Returns the newest map in the file; `None` if there is no file.
 fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
     let Some(content) = durable::read_if_exists(path).map_err(io::Error::other)? else { return Ok(None) };
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, "it is damaged, or of a newer release");
@@ -58,7 +58,7 @@ pub(super) struct Recorder {
     sds: SdsId,
     /// The generation and revision of the registration. An older map comes from a lagging MDM.
     registered: (ClusterGeneration, Revision),
-    /// None: the next write replaces the file.
+    /// `None` if the next write must replace the file.
     open: Option<Open>,
 }
 
@@ -75,7 +75,7 @@ impl Recorder {
         Self { path: path(data_dir), sds, registered, open: None }
     }
 
-    /// Returns a watcher that has each map once it is recorded. The task ends with `maps`.
+    /// Returns a watcher that yields each map after it is recorded. The task ends when `maps` closes.
     pub(super) fn spawn(mut self, mut maps: map::Watcher) -> map::Watcher {
         let (sender, recorded) = watch::channel(None);
         tokio::spawn(async move {
@@ -84,7 +84,7 @@ impl Recorder {
                 if self.is_due(&map) {
                     let map = Arc::clone(&map);
                     let writing = tokio::task::spawn_blocking(move || {
-                        // IO goes on after a failure: the other servers have catalogs too, and the next map tries again.
+                        // IO continues after a failure: the other servers have catalogs too, and the next map retries.
                         if let Err(error) = self.record(map) {
                             let (path, cause) = (self.path.display(), std::error::Error::source(&error));
                             tracing::error!(%path, %error, cause, "cannot write the catalog; check its file system");

@@ -1,4 +1,4 @@
-//! Sends the catalog to a restored cluster that knows less (S19).
+//! Uploads the catalog to a restored cluster whose metadata is older (S19).
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use crate::daemon::SdsConfig;
 /// Each part is one entry of the Raft log.
 const PART_BYTES: usize = 512 << 10;
 const CALL_TIMEOUT: Patience = Patience::within(Duration::from_secs(10));
-/// Between attempts while another server uploads.
+/// Delay between attempts while another server is uploading.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// Returns when the cluster has this catalog or a newer one, with the cluster's generation. None: the cluster was not restored
-/// since `followed`, or does not take catalogs from this server.
+/// Uploads the catalog unless the cluster already has it or a newer one, and returns the cluster's generation. Returns
+/// `None` if the cluster was not restored since generation `followed`, or refuses catalogs from this server.
 ///
 /// # Errors
-/// When no MDM leader answers.
+/// If no MDM leader answers.
 pub(in crate::daemon) async fn offer(
     config: &SdsConfig,
     client: &MdmClient,
@@ -60,7 +60,7 @@ pub(in crate::daemon) async fn offer(
     Ok(Some(generation))
 }
 
-/// The revision of the catalog, and its map as one message.
+/// Returns the catalog's revision and its map encoded as one message; `None` if it is missing or unreadable.
 async fn load(config: &SdsConfig) -> Option<(u64, Vec<u8>)> {
     let path = super::path(&config.data_dir);
     let reading = tokio::task::spawn_blocking(move || match super::read(&path) {
@@ -73,7 +73,7 @@ async fn load(config: &SdsConfig) -> Option<(u64, Vec<u8>)> {
     reading.await.ok().flatten()
 }
 
-/// Needs no session, which a server that the backup lacks could not open. A repeated part changes nothing.
+/// Sends one request without a session, which a server missing from the backup could not open. Parts are idempotent.
 async fn send(client: &MdmClient, request: &ReportCatalogRequest) -> Result<ReportCatalogReply, MdmError> {
     let call = |connection| {
         let request = request.clone();

@@ -103,7 +103,7 @@ fn a_raw_disk_is_formatted_if_it_is_blank_and_that_is_wanted() {
     let error = open(&DeviceFile { format_if_blank: false, ..disk.entry.clone() }, &disk.meta).map(drop).unwrap_err();
     assert!(matches!(error, SdsError::Device { source: OpenError::NotFormatted, .. }), "{error}");
 
-    // As the backup of a partition table in the last sector would.
+    // Simulates the backup partition table in the last sector.
     disk.write(DISK_BYTES - 100, &[1]);
     assert!(disk.open().is_err(), "somebody's data");
     disk.write(DISK_BYTES - 100, &[0]);
@@ -112,7 +112,7 @@ fn a_raw_disk_is_formatted_if_it_is_blank_and_that_is_wanted() {
     drop(store);
     assert_eq!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid, "it is formatted once");
 
-    // The manual's way to reuse a disk.
+    // The documented way to reuse a disk.
     disk.tool("blkdiscard --force --zeroout --length 4MiB");
     disk.tool(&format!("blkdiscard --force --zeroout --offset {}", DISK_BYTES - MIB));
     assert_ne!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid);
