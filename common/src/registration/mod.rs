@@ -1,11 +1,11 @@
-//! How an SDS or SDC registers with the MDM: asked until it is answered, and which answers no waiting can cure.
+//! Registration of an SDS or SDC with the MDM, retried until it succeeds or fails permanently.
 //!
-//! A component may start before its MDMs, before an operator has created it, or in the middle of an election; all of that
-//! is waited for. What ends a start is a cluster that is not the one of the component's own files, a refusal that stands
-//! (an illegal name, not allowed), and a newer process that has taken the component over ([`RegistrationError`]).
+//! A component may start before its MDMs, before an operator has created it, or during an election; all of these are
+//! waited out. Startup fails only if the component's files belong to another cluster, on a permanent refusal (illegal
+//! name, not allowed), or if a newer process has taken the component over ([`RegistrationError`]).
 //!
-//! What the answers change in a component's own files is the component's business; nothing here touches a disk. What
-//! happens to a registered process when a newer one registers is in [`Takeover`].
+//! This module does no disk IO: the component itself persists what the reply changes. [`Takeover`] covers what happens
+//! to a registered process when a newer one registers.
 
 mod takeover;
 
@@ -27,14 +27,15 @@ use crate::{
     net::{Endpoint, Port},
 };
 
-/// For one try; there is another one after it.
+/// Timeout for one attempt.
 const PATIENCE: Patience = Patience::within(Duration::from_secs(10));
-/// Between two tries; up to half of it more at random, because all components of a cluster may start together.
+/// Delay between attempts. Up to half as much is added as jitter, because all components of a cluster may start
+/// together.
 const PAUSE: Duration = Duration::from_millis(300);
-/// The longest name of a component; the MDM's own limit.
+/// Maximum length of a component's name, the same as the MDM's limit.
 const MOST_NAME_BYTES: usize = 63;
 
-/// Why a component cannot register, however long it waits.
+/// A registration failure that retrying cannot fix.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistrationError {
     /// The MDMs belong to another cluster than the component's files.
@@ -42,44 +43,44 @@ pub enum RegistrationError {
     OtherCluster {
         /// The component's cluster.
         ours: ClusterId,
-        /// The MDMs' cluster, or what they say.
+        /// The MDMs' cluster id, or their error message.
         theirs: String,
     },
-    /// The MDM refuses it for good.
+    /// The MDM refuses the component permanently.
     #[error("the MDM refuses it: {why}")]
     Refused {
-        /// What the MDM says.
+        /// The MDM's reason.
         why: String,
     },
-    /// The cluster was restored from a backup, and the SDS says first what it knew before (S19).
+    /// The cluster was restored from a backup, and the SDS must first report its earlier state (S19).
     #[error("it reports what it knew before the restore first: {why}")]
     ReportFirst {
-        /// What the MDM says.
+        /// The MDM's reason.
         why: String,
     },
     /// Another process of the same component has registered since.
     #[error("another process has taken it over: {why}")]
     Superseded {
-        /// What the MDM says.
+        /// The MDM's reason.
         why: String,
     },
 }
 
-/// What registration gives.
+/// The result of a successful registration.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Registered {
-    /// The cluster; the client names it from now on.
+    /// The cluster id, which the MDM client sends with every later call.
     pub cluster: ClusterId,
-    /// All that the MDM said.
+    /// The MDM's complete reply.
     pub reply: RegisterReply,
 }
 
-/// Registers, for as long as it takes. `cluster` is the component's own, once it has one, and `generation` the newest it
-/// has seen of it (0: none): one that is older does not become its cluster, however long it takes (S19). `request` gets
-/// its id, cluster and generation here.
+/// Registers a component, retrying indefinitely. `cluster` is the component's cluster id if it has one, and
+/// `generation` the newest cluster generation that it has seen (0 for none). MDMs of an older generation are never
+/// accepted (S19). This function fills in the request id, cluster and generation of `request`.
 ///
 /// # Errors
-/// [`RegistrationError`]: what no waiting can cure.
+/// A [`RegistrationError`] if retrying cannot help.
 pub async fn register(
     client: &MdmClient,
     cluster: Option<ClusterId>,
@@ -108,7 +109,7 @@ pub async fn register(
                 error.to_string()
             }
         };
-        // Each reason is said once, not at every try.
+        // Log each reason once, not at every attempt.
         if why != told {
             warn!(error = why, "cannot register yet; trying until it works");
             told = why;
@@ -138,7 +139,7 @@ fn accept(client: &MdmClient, ours: Option<ClusterId>, reply: RegisterReply) -> 
     }
 }
 
-/// The error that ends the start; none if trying again may help.
+/// Returns the permanent error that an MDM error amounts to; `None` if retrying may help.
 fn judge(cluster: Option<ClusterId>, error: &MdmError) -> Option<RegistrationError> {
     let why = error.to_string();
     match error.reason()? {
@@ -147,9 +148,11 @@ fn judge(cluster: Option<ClusterId>, error: &MdmError) -> Option<RegistrationErr
         }
         Reason::Invalid | Reason::NotAllowed | Reason::NotLoggedIn => Some(RegistrationError::Refused { why }),
         Reason::ReportFirst => Some(RegistrationError::ReportFirst { why }),
-        // The verdict of a command in the log: somebody has opened a device, or registered the component, since (S2, S9).
+        // Decided by a committed command: another process has since opened a device or registered the component (S2,
+        // S9).
         Reason::StaleEpoch => Some(RegistrationError::Superseded { why }),
-        // Not created yet, a device still to be removed elsewhere, an election, a restart: all may change.
+        // Transient: the component is not created yet, a device is still to be removed elsewhere, an election, a
+        // restart.
         Reason::NotLeader
         | Reason::UnknownOutcome
         | Reason::NoQuorum
@@ -172,20 +175,21 @@ fn judge(cluster: Option<ClusterId>, error: &MdmError) -> Option<RegistrationErr
     }
 }
 
-/// Whether the MDM would take this name: 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit.
+/// Returns whether the MDM accepts this name: 1 to 63 letters, digits, `-`, `_` or `.`, starting with a letter or
+/// digit.
 pub fn is_legal_name(name: &str) -> bool {
     let legal = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     name.len() <= MOST_NAME_BYTES && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(legal)
 }
 
-/// A name in a message, as it was typed: only what would move a terminal's cursor is left out, and what is too long to be one.
+/// Quotes a name for a message, without control characters and truncated to the maximum name length.
 pub fn quoted(name: &str) -> String {
     let shown: String = name.chars().filter(|c| !c.is_control()).take(MOST_NAME_BYTES).collect();
     format!("\"{shown}\"")
 }
 
-/// What a component says about a port of its own: the address that others are to be told, with the port that it really got if
-/// the system was to choose one (0).
+/// Returns the address to advertise for a port. If the configured port number is 0, it is replaced by the one that the
+/// OS chose.
 pub fn reachable_at(port: &Port, listener: &TcpListener) -> Endpoint {
     match port.told.port() {
         0 => Endpoint::new(port.told.host(), listener.local_addr().map_or(0, |address| address.port())),
@@ -212,7 +216,7 @@ mod tests {
 
     const CLUSTER: [u8; 16] = [9; 16];
 
-    /// Answers as it was told, one answer after the other; the last one stays.
+    /// An MDM that gives scripted replies in order and repeats the last one. It records the requests.
     #[derive(Clone, Default)]
     struct FakeMdm(Arc<Mutex<Vec<Result<RegisterReply, Status>>>>, Arc<Mutex<Vec<RegisterRequest>>>);
 
@@ -237,7 +241,7 @@ mod tests {
         }
     }
 
-    /// What comes of registering with an MDM that gives these answers, and what it was asked.
+    /// Registers with an MDM that gives these replies. Returns the outcome and the requests that the MDM received.
     async fn registering(
         cluster: Option<ClusterId>,
         answers: Vec<Result<RegisterReply, Status>>,

@@ -1,15 +1,15 @@
-//! The end of a process whose component another process has registered.
+//! Stops a process after another process has registered as the same component.
 //!
-//! Whoever hears it from the MDM declares it; whoever runs the process waits for it and ends. Asking on would be refused
-//! for ever, and an operator would see two processes that both look alive. Only a verdict of the Raft log counts (a
-//! refused command or a linearizable read): a leader that has just been elected may not know the newest registration yet,
-//! and its word alone must not end the process that it does not know.
+//! The task that learns this from the MDM declares the takeover; the process's main task waits for it and exits.
+//! Retrying would be refused forever, and an operator would see two processes that both look alive. Only a result
+//! backed by the Raft log counts (a refused command or a linearizable read): a newly elected leader may not know the
+//! newest registration yet, and must not stop the process that made it.
 
 use std::sync::{Arc, OnceLock};
 
 use tokio_util::sync::CancellationToken;
 
-/// Whether this process was superseded. Clones share it.
+/// A signal that this process was superseded. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Takeover(Arc<Shared>);
 
@@ -20,18 +20,18 @@ struct Shared {
 }
 
 impl Takeover {
-    /// This process was superseded; `why` is what the MDM said. The first word counts.
+    /// Declares that this process was superseded; `why` is the MDM's reason. Only the first reason is kept.
     pub fn declare(&self, why: String) {
         let _ = self.0.why.set(why);
         self.0.declared.cancel();
     }
 
-    /// What the MDM said; none while nobody has taken over.
+    /// Returns the MDM's reason; `None` if no takeover was declared.
     pub fn why(&self) -> Option<&str> {
         self.0.why.get().map(String::as_str)
     }
 
-    /// Returns when it is declared. Cancel-safe.
+    /// Waits until a takeover is declared. Cancel-safe.
     pub async fn declared(&self) {
         self.0.declared.cancelled().await;
     }

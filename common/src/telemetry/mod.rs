@@ -1,8 +1,8 @@
-//! What a process tells of itself: [`metrics`], traces ([`trace`]) and logs ([`logs`]).
+//! The telemetry of a process: [`metrics`], traces ([`trace`]) and logs ([`logs`]).
 //!
-//! Two ways lead out. [`pages`] show metrics and health to whoever asks the process by plain HTTP. And if the environment names
-//! an OTLP collector, a thread of its own sends it all three ([`export`]); without one, nothing is gathered for it. Whoever tells
-//! something never waits for whoever listens.
+//! There are two outputs. [`pages`] serves metrics and health over plain HTTP. If the environment names an OTLP
+//! collector, a dedicated thread sends it all three signals ([`export`]); otherwise nothing is buffered for export.
+//! Code that emits telemetry never waits for a consumer.
 
 mod export;
 pub mod logs;
@@ -20,17 +20,17 @@ use export::{Exporter, Exports};
 pub use resource::{CLUSTER, INSTANCE, describe};
 use settings::Settings;
 
-/// What the exporter gets for what is left when a daemon ends.
+/// How long the exporter may take to flush when a daemon exits.
 const LAST_WORDS: Duration = Duration::from_secs(2);
-/// The same for a command, whose person waits.
+/// The flush timeout for a CLI command, whose user is waiting.
 const LAST_WORDS_OF_COMMAND: Duration = Duration::from_millis(500);
 
-/// The tables of what every process measures.
+/// Returns the instrument tables that every process has.
 pub fn tables() -> [metrics::Table; 4] {
     [process::TABLE, rpc::TABLE, logs::TABLE, export::TABLE]
 }
 
-/// As long as this is kept, the process tells of itself. Dropped, it sends what is left, in bounded time.
+/// A guard that keeps telemetry export running. Dropping it flushes what is queued, with a timeout.
 #[derive(Debug)]
 #[must_use = "who is dropped tells nothing any more"]
 pub struct Telemetry {
@@ -38,9 +38,10 @@ pub struct Telemetry {
     last_words: Duration,
 }
 
-/// Begins to log, to measure, and to send what the environment asks for. The process is a `service` such as `pflex-sds`.
+/// Starts logging, process metrics, and the exports that the environment configures. `service` names the process, such
+/// as `pflex-sds`.
 ///
-/// `PFLEX_LOG` is the filter of log lines (default `info`), `PFLEX_LOG_FORMAT=json` writes them for machines.
+/// `PFLEX_LOG` is the log filter (default `info`), and `PFLEX_LOG_FORMAT=json` selects JSON lines.
 pub fn start(service: &str) -> Telemetry {
     resource::begin(service);
     process::begin();
@@ -53,7 +54,7 @@ pub fn start(service: &str) -> Telemetry {
     Telemetry { exporter: export(&settings, exports), last_words: LAST_WORDS }
 }
 
-/// The same for a command, which has no log and is over before anybody could measure it: only its trace is sent.
+/// Starts telemetry for a CLI command, which has no log and is too short-lived for metrics: only its trace is exported.
 pub fn start_command(service: &str) -> Telemetry {
     let settings = Settings { metrics: None, logs: None, ..Settings::from_environment() };
     if !settings.is_silent() {

@@ -1,4 +1,4 @@
-//! What every process measures of itself, as Linux tells it.
+//! The resource usage metrics that every process exports, read from Linux.
 
 use std::{
     fs,
@@ -25,7 +25,7 @@ crate::instruments! {
     UPTIME: Gauge = "process.uptime", "s", [];
 }
 
-/// From now on the process is measured.
+/// Registers the observer of the process metrics, once.
 pub(super) fn begin() {
     static OBSERVER: OnceLock<Observer> = OnceLock::new();
     OBSERVER.get_or_init(|| {

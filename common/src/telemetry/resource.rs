@@ -1,14 +1,14 @@
-//! Which process this is: the attributes that go with all it tells.
+//! The OpenTelemetry resource attributes, which identify this process in all its telemetry.
 //!
-//! Some are known only later, the cluster of a storage server say, so they can be added while the process runs.
+//! Some are known only later, such as a storage server's cluster, so attributes can be added at run time.
 
 use std::sync::{Mutex, PoisonError};
 
 use crate::host;
 
-/// What the process is called in its cluster: `sds1`.
+/// The attribute for the process's name in its cluster, such as `sds1`.
 pub const INSTANCE: &str = "service.instance.id";
-/// The uuid of the cluster that it belongs to.
+/// The attribute for the uuid of the process's cluster.
 pub const CLUSTER: &str = "pflex.cluster.id";
 
 const SERVICE: &str = "service.name";
@@ -20,13 +20,13 @@ pub(super) type Attributes = Vec<(String, String)>;
 
 static KNOWN: Mutex<Attributes> = Mutex::new(Vec::new());
 
-/// From now on the process says this of itself, too. What the environment says (`OTEL_RESOURCE_ATTRIBUTES`,
-/// `OTEL_SERVICE_NAME`) wins.
+/// Sets a resource attribute. Values from the environment (`OTEL_RESOURCE_ATTRIBUTES`, `OTEL_SERVICE_NAME`) take
+/// precedence.
 pub fn describe(name: &str, value: impl ToString) {
     set(&mut KNOWN.lock().unwrap_or_else(PoisonError::into_inner), name, value.to_string());
 }
 
-/// What the process says of itself now.
+/// Returns the current resource attributes.
 pub(super) fn attributes() -> Attributes {
     let mut attributes = KNOWN.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let given = std::env::var("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
@@ -39,7 +39,7 @@ pub(super) fn attributes() -> Attributes {
     attributes
 }
 
-/// What is known at the start of a process of this kind.
+/// Sets the attributes that are known at startup: service name, version and host name.
 pub(super) fn begin(service: &str) {
     describe(SERVICE, service);
     describe(VERSION, env!("CARGO_PKG_VERSION"));
@@ -56,7 +56,7 @@ fn set(attributes: &mut Attributes, name: &str, value: String) {
     }
 }
 
-/// `name=value,name=value`, the values percent-encoded. A part that is neither is left out.
+/// Parses `name=value,name=value` with percent-encoded values, skipping malformed parts.
 pub(super) fn parse(text: &str) -> Attributes {
     let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
     let pairs = pairs.map(|(name, value)| (name.trim().to_owned(), decode(value.trim())));

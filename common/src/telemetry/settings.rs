@@ -1,5 +1,5 @@
-//! What the environment says of telemetry: the standard variables of OpenTelemetry, and a few of ours. Read once, at the start,
-//! through a function, so that tests need no environment.
+//! Telemetry settings from the environment: the standard OpenTelemetry variables and a few of pflex's own. They are
+//! read once at startup, through a lookup function so that tests need no real environment.
 //!
 //! <https://opentelemetry.io/docs/specs/otel/protocol/exporter/> and
 //! <https://opentelemetry.io/docs/specs/otel/configuration/sdk-environment-variables/>
@@ -8,14 +8,14 @@ use std::{path::PathBuf, time::Duration};
 
 use super::{resource, trace::Sampler};
 
-/// For one message to the collector.
+/// Default timeout for one message to the collector.
 const TIMEOUT_MS: u64 = 10_000;
-/// Between two exports of metrics.
+/// Default interval between metric exports.
 const METRICS_INTERVAL_MS: u64 = 60_000;
-/// Requests that take longer are sent, sampled or not.
+/// Default duration from which a span is exported even if it was not sampled.
 const SLOW_MS: u64 = 1_000;
 
-/// What is exported, each to a collector of its own if need be.
+/// A kind of telemetry. Each can have its own collector.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Signal {
     Traces,
@@ -24,7 +24,7 @@ pub(super) enum Signal {
 }
 
 impl Signal {
-    /// As variables spell it.
+    /// Returns the signal's name in environment variables.
     const fn variable(self) -> &'static str {
         match self {
             Self::Traces => "TRACES",
@@ -33,7 +33,7 @@ impl Signal {
         }
     }
 
-    /// As people read it.
+    /// Returns the signal's name in messages and metric attributes.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Traces => "traces",
@@ -43,32 +43,32 @@ impl Signal {
     }
 }
 
-/// Where a signal goes.
+/// The connection settings for one signal's collector.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Collector {
-    /// With its scheme.
+    /// The URL, including its scheme.
     pub(super) endpoint: String,
     pub(super) headers: resource::Attributes,
     pub(super) timeout: Duration,
     pub(super) gzip: bool,
-    /// Who signed the collector's certificate; the system's authorities if nothing is said.
+    /// The CA file that verifies the collector's certificate; the system's CA bundle if `None`.
     pub(super) authority: Option<PathBuf>,
-    /// Our own certificate and its key, if the collector asks.
+    /// The client certificate and key files, for mutual TLS.
     pub(super) identity: Option<(PathBuf, PathBuf)>,
 }
 
-/// How spans or log records are gathered before they are sent.
+/// How spans or log records are batched for export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Batching {
-    /// That wait at most; further ones are dropped and counted.
+    /// Queue capacity; further items are dropped and counted.
     pub(super) queue: usize,
-    /// In one message.
+    /// Maximum number of items per message.
     pub(super) batch: usize,
-    /// Between two messages, if there are fewer.
+    /// Maximum wait before a partial batch is sent.
     pub(super) every: Duration,
 }
 
-/// Everything.
+/// All telemetry settings.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Settings {
     pub(super) traces: Option<Collector>,
@@ -78,19 +78,19 @@ pub(super) struct Settings {
     pub(super) records: Batching,
     pub(super) metrics_every: Duration,
     pub(super) sampler: Sampler,
-    /// Requests that take at least so long are sent, sampled or not.
+    /// Spans that take at least this long are exported even if not sampled.
     pub(super) slow: Duration,
-    /// What could not be followed, for the log.
+    /// Warnings about invalid settings, to be logged.
     pub(super) complaints: Vec<String>,
 }
 
 impl Settings {
-    /// This process's own.
+    /// Reads the settings from this process's environment.
     pub(super) fn from_environment() -> Self {
         Self::read(&|name| std::env::var(name).ok())
     }
 
-    /// `variable` is asked for each by its name.
+    /// Reads the settings, looking up each variable by name with `variable`.
     pub(super) fn read(variable: &dyn Fn(&str) -> Option<String>) -> Self {
         let mut reader = Reader { variable, complaints: Vec::new() };
         Self {
@@ -106,7 +106,7 @@ impl Settings {
         }
     }
 
-    /// Whether there is nobody to tell.
+    /// Returns whether no collector is configured.
     pub(super) fn is_silent(&self) -> bool {
         self.traces.is_none() && self.metrics.is_none() && self.logs.is_none()
     }
@@ -127,12 +127,12 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// An empty variable is one that is not set, says the specification.
+    /// Returns a variable's value. By the specification, an empty variable counts as unset.
     fn get(&self, name: &str) -> Option<String> {
         (self.variable)(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
     }
 
-    /// The signal's own variable, or the one for all signals.
+    /// Returns the signal-specific variable, or else the one for all signals.
     fn either(&self, signal: Signal, name: &str) -> Option<String> {
         let own = self.get(&format!("OTEL_EXPORTER_OTLP_{}_{name}", signal.variable()));
         own.or_else(|| self.get(&format!("OTEL_EXPORTER_OTLP_{name}")))
@@ -206,7 +206,7 @@ impl Reader<'_> {
     }
 }
 
-/// An endpoint for gRPC may be without a scheme; then another variable says whether it is secure.
+/// Adds a scheme to a gRPC endpoint that has none: `http` if the `INSECURE` variable is set, otherwise `https`.
 fn with_scheme(endpoint: String, insecure: bool) -> String {
     match (endpoint.contains("://"), insecure) {
         (true, _) => endpoint,

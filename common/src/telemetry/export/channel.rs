@@ -9,38 +9,38 @@ use tonic::{
 
 use crate::telemetry::settings::Collector;
 
-/// Where Debian, and then Red Hat, keep the authorities that the machine trusts.
+/// The system CA bundle on Debian, then on Red Hat.
 const SYSTEM_AUTHORITIES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
-/// Why there is no connection to be had, however often it is tried.
+/// A configuration error that makes connecting to the collector impossible.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChannelError {
-    /// Not a URL, or its certificates are none.
+    /// The endpoint is not a valid URL, or its TLS certificates are invalid.
     #[error("{endpoint} is no endpoint: {source}")]
     Endpoint {
-        /// As it was given.
+        /// The endpoint as configured.
         endpoint: String,
-        /// Why.
+        /// The underlying error.
         source: tonic::transport::Error,
     },
-    /// A file with a certificate or key.
+    /// A certificate or key file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     File {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
 
-/// Connects at first use and again after each loss.
+/// Returns a channel that connects on first use and reconnects after each failure.
 pub(super) fn to(collector: &Collector) -> Result<Channel, ChannelError> {
     let refused = |source| ChannelError::Endpoint { endpoint: collector.endpoint.clone(), source };
     let endpoint = Endpoint::from_shared(collector.endpoint.clone()).map_err(refused)?;
     let endpoint = endpoint
         .timeout(collector.timeout)
         .connect_timeout(collector.timeout)
-        // Finds a collector that vanished without a word.
+        // Keepalives detect a collector that vanished without closing the connection.
         .http2_keep_alive_interval(collector.timeout)
         .keep_alive_timeout(collector.timeout);
     if !collector.endpoint.starts_with("https://") {
@@ -63,7 +63,7 @@ fn read(path: &Path) -> Result<Vec<u8>, ChannelError> {
     pem.map_err(|source| ChannelError::File { path: path.to_owned(), source })
 }
 
-/// What goes with each message. A header that gRPC cannot carry is left out.
+/// Returns the headers to send with each message, omitting any that gRPC cannot carry.
 pub(super) fn headers(collector: &Collector) -> MetadataMap {
     let mut headers = MetadataMap::new();
     for (name, value) in &collector.headers {

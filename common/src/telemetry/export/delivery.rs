@@ -1,4 +1,4 @@
-//! Whether what is sent arrives: counted, and said once when that changes.
+//! Counts delivered and lost telemetry, and logs once when delivery starts or stops failing.
 
 use std::{fmt, time::Duration};
 
@@ -18,7 +18,7 @@ crate::instruments! {
     LOST: Counter = "pflex.telemetry.lost", "{item}", ["pflex.signal", "pflex.reason"];
 }
 
-/// One signal's way to its collector.
+/// The delivery status of one signal (traces, metrics or logs) to its collector.
 pub(super) struct Delivery {
     signal: Signal,
     endpoint: String,
@@ -35,12 +35,13 @@ impl Delivery {
         Self { signal, endpoint: to.endpoint.clone(), timeout: to.timeout, failing: false, sent, lost }
     }
 
-    /// What is there to send with; none, and a word about it, if there will never be anything.
+    /// Unwraps a newly built channel or exporter. On error, logs that this signal will not be sent and returns `None`.
     pub(super) fn connected<T, E: fmt::Display>(&self, made: Result<T, E>) -> Option<T> {
         made.map_err(|error| tracing::error!("no {} are sent: {error}", self.signal.name())).ok()
     }
 
-    /// Sends so many items, within the time for a message. Whether the message arrived, if perhaps not all in it.
+    /// Awaits the export of `count` items, with the collector's timeout. Returns whether the message was at least
+    /// partly accepted.
     pub(super) async fn of<E: fmt::Display>(
         &mut self,
         count: usize,

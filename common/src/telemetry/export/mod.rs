@@ -1,8 +1,8 @@
-//! Sends spans, log records and metrics to OTLP collectors, from a thread of its own.
+//! Sends spans, log records and metrics to OTLP collectors, from a dedicated thread.
 //!
-//! Nobody waits for it: it takes from bounded queues, and reads the metrics itself. Each message has its time, and a collector
-//! that does not take it loses it; that is counted, and said when it begins and when it is over. At the end of the process it
-//! gets a moment for what is left.
+//! No other thread waits for the exporter: it drains bounded queues and reads the metrics itself. Each message has a
+//! timeout and is dropped if the collector does not accept it. Losses are counted, and the start and end of an outage
+//! are logged. At process exit the exporter gets a short time to flush.
 
 mod channel;
 mod delivery;
@@ -42,13 +42,13 @@ use super::{
     settings::{self, Collector, Settings, Signal},
 };
 
-/// What the log crate's bridge makes of an event, with the library that it came from.
+/// A log record from the `tracing` bridge, with its instrumentation scope.
 pub(super) type Record = (SdkLogRecord, InstrumentationScope);
 
-/// What telemetry says of itself.
+/// The exporter's own metrics.
 pub(super) static TABLE: Table = delivery::TABLE;
 
-/// What is sent, and to whom.
+/// The signals to export, each with its collector.
 pub(super) struct Exports {
     pub(super) spans: Option<(Collector, Arc<Queue<SpanData>>)>,
     pub(super) records: Option<(Collector, Arc<Queue<Record>>)>,
@@ -56,7 +56,7 @@ pub(super) struct Exports {
 }
 
 impl Exports {
-    /// Queues for what somebody wants.
+    /// Creates a queue for each of traces and logs that has a collector.
     pub(super) fn new(settings: &Settings) -> Self {
         let Settings { traces, metrics, logs, spans, records, metrics_every, .. } = settings;
         let dropped = |signal: Signal| delivery::LOST.series([&signal.name(), &"queue is full"]);
@@ -67,7 +67,7 @@ impl Exports {
         }
     }
 
-    /// Begins to send.
+    /// Starts the exporter thread.
     pub(super) fn start(self) -> io::Result<Exporter> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let stop = CancellationToken::new();
@@ -78,7 +78,7 @@ impl Exports {
                     send_metrics(self.metrics, &stopped).await;
                 })
             });
-            // Whoever waited has given up, or takes it.
+            // The receiver may have stopped waiting.
             let _ = ended.0.try_send(());
         };
         std::thread::Builder::new().name("telemetry".to_owned()).spawn(work)?;
@@ -86,7 +86,7 @@ impl Exports {
     }
 }
 
-/// The thread that sends.
+/// A handle to the exporter thread.
 #[derive(Debug)]
 pub(super) struct Exporter {
     stop: CancellationToken,
@@ -94,7 +94,7 @@ pub(super) struct Exporter {
 }
 
 impl Exporter {
-    /// Has it send what is left, and waits for that at most so long. The thread ends with the process if it hangs.
+    /// Flushes and stops the exporter, waiting at most `most`. A hung thread ends with the process.
     pub(super) fn end(self, most: Duration) {
         self.stop.cancel();
         let _ = self.ended.recv_timeout(most);
@@ -131,14 +131,14 @@ async fn send_records(exports: Option<(Collector, Arc<Queue<Record>>)>, stop: &C
     }
 }
 
-/// The SDK's exporter takes only what the SDK's instruments have measured.
+/// Exports metrics with a plain gRPC client, because the SDK's exporter accepts only data from the SDK's instruments.
 async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &CancellationToken) {
     let Some((collector, every)) = exports else { return };
     let mut delivery = Delivery::new(Signal::Metrics, &collector);
     let Some(channel) = delivery.connected(channel::to(&collector)) else { return };
     let headers = headers(&collector);
     let mut client = MetricsServiceClient::with_interceptor(channel, move |mut request: tonic::Request<()>| {
-        // Beside those of gRPC itself, which say how the message is compressed.
+        // Add to gRPC's own headers instead of replacing them: they say how the message is compressed.
         for header in headers.iter() {
             if let KeyAndValueRef::Ascii(name, value) = header {
                 request.metadata_mut().insert(name, value.clone());
@@ -153,7 +153,7 @@ async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &Cancellatio
     while !ending {
         ending = tokio::select! {
             () = tokio::time::sleep(every) => false,
-            // Once more, for what was measured since the last time.
+            // Export once more, to include what was measured since the last export.
             () = stop.cancelled() => true,
         };
         let snapshot = REGISTRY.snapshot().bounded(settings::every_volume());
@@ -164,7 +164,7 @@ async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &Cancellatio
                 Ok::<_, tonic::Status>(Rejected::new(partial.rejected_data_points, partial.error_message))
             };
             if !delivery.of(count, sending).await {
-                // The next look has all of it, and more.
+                // Metrics are cumulative, so the next export covers what is skipped here.
                 break;
             }
         }

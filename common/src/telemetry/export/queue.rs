@@ -1,7 +1,7 @@
-//! Between those who tell and the exporter: a queue that nobody waits for.
+//! A bounded queue from the producers of spans or log records to the exporter. Producers never block on it.
 //!
-//! Whoever puts something in takes no lock that is held for long, and wakes the exporter once a batch at most. When it is
-//! full, what comes is dropped and counted, so a collector that is slow or gone costs a fixed amount of memory.
+//! A producer takes no long-held lock, and wakes the exporter at most once per batch. When the queue is full, new items
+//! are dropped and counted, so a slow or absent collector costs a fixed amount of memory.
 
 use std::{
     sync::{
@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::telemetry::{metrics::Counter, settings::Batching};
 
-/// See the module.
+/// A bounded queue that is drained in batches.
 pub(in crate::telemetry) struct Queue<T> {
     sender: SyncSender<T>,
-    /// Only the exporter takes it.
+    /// Only the exporter locks this.
     receiver: Mutex<Receiver<T>>,
     waiting: AtomicUsize,
     full_batch: Notify,
@@ -29,16 +29,16 @@ pub(in crate::telemetry) struct Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// `dropped` counts what did not fit.
+    /// Creates a queue. `dropped` counts the items that did not fit.
     pub(super) fn new(batching: Batching, dropped: Counter) -> Self {
         let (sender, receiver) = sync_channel(batching.queue);
         let (waiting, full_batch) = (AtomicUsize::new(0), Notify::new());
         Self { sender, receiver: Mutex::new(receiver), waiting, full_batch, batching, dropped }
     }
 
-    /// Takes it, or drops it.
+    /// Enqueues an item, or drops it if the queue is full.
     pub(in crate::telemetry) fn put(&self, item: T) {
-        // Counted first: what the exporter takes must not make it fewer than none.
+        // Count before sending, so that the exporter's decrement cannot underflow.
         let before = self.waiting.fetch_add(1, Relaxed);
         if self.sender.try_send(item).is_err() {
             self.waiting.fetch_sub(1, Relaxed);
@@ -48,22 +48,22 @@ impl<T> Queue<T> {
         }
     }
 
-    /// How many were dropped.
+    /// Returns the number of dropped items.
     #[cfg(test)]
     pub(super) fn dropped(&self) -> u64 {
         self.dropped.get()
     }
 
-    /// How many wait to be sent.
+    /// Returns the number of queued items.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> usize {
-        // While a batch is being taken it is still counted, although its places are free again.
+        // A batch that is being taken is still counted although its slots are free again, so wait for the lock.
         let _between_batches = self.receiver.lock().unwrap();
         self.waiting.load(Relaxed)
     }
 
-    /// Waits until there is a full batch or the time has come, and takes at most a batch. None once `stop` was asked for and
-    /// nothing is left.
+    /// Waits for a full batch or the batching interval, and returns at most one batch. Returns `None` once `stop` is
+    /// cancelled and the queue is empty.
     pub(super) async fn batch(&self, stop: &CancellationToken) -> Option<Vec<T>> {
         loop {
             if !stop.is_cancelled() && self.waiting.load(Relaxed) < self.batching.batch {

@@ -1,7 +1,7 @@
-//! What a collector rejects of a message that it takes.
+//! Detects OTLP partial successes, in which a collector accepts a message but rejects some of its items.
 //!
-//! OTLP calls such an answer a success, and says in it how many items were left out. The library's exporters return the success and
-//! write the rest to their log only, with `tracing`. So whoever sends by one of them listens to what is logged meanwhile.
+//! The reply says how many items were rejected, but the SDK's exporters return success and only log that number with
+//! `tracing`. This module therefore captures their log events during an export.
 
 use std::{
     fmt,
@@ -17,10 +17,10 @@ use tracing::{
     span,
 };
 
-/// What the library's events say that they are from.
+/// The `tracing` target of the SDK exporters' events.
 const EXPORTERS: &str = "opentelemetry-otlp";
 
-/// How much of a message, and why.
+/// How many items of a message were rejected, and why.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rejected {
     pub(super) items: u64,
@@ -28,7 +28,7 @@ pub(super) struct Rejected {
 }
 
 impl Rejected {
-    /// As the collector's answer has it.
+    /// Converts the fields of a collector's reply.
     pub(super) fn new(items: i64, why: String) -> Self {
         Self { items: items.try_into().unwrap_or(0), why }
     }
@@ -50,7 +50,7 @@ impl Visit for Rejected {
     fn record_debug(&mut self, _field: &Field, _value: &dyn fmt::Debug) {}
 }
 
-/// Listens to one exporter.
+/// Captures the rejections that one exporter logs.
 pub(super) struct Listener {
     heard: Arc<Mutex<Rejected>>,
     ear: Dispatch,
@@ -63,14 +63,14 @@ impl Listener {
         Self { heard, ear }
     }
 
-    /// Sends a message, and tells what was rejected of it.
+    /// Runs an export and returns the rejections that it logged.
     pub(super) async fn to(&self, sending: impl Future<Output = OTelSdkResult>) -> Result<Rejected, OTelSdkError> {
         sending.with_subscriber(self.ear.clone()).await?;
         Ok(std::mem::take(&mut *self.heard.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }
 
-/// Hears nothing but the exporters' warnings: all other lines of the process cost what they cost without it.
+/// A subscriber that enables only the exporters' warnings, so that it adds no cost to the process's other log events.
 struct Ear(Arc<Mutex<Rejected>>);
 
 impl Subscriber for Ear {

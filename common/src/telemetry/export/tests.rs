@@ -1,4 +1,4 @@
-//! That everything arrives at a collector, and that one that is not as it should be does no harm.
+//! Tests that all signals reach a collector, and that a faulty collector does no harm.
 
 use std::{sync::Mutex, time::Instant};
 
@@ -53,7 +53,7 @@ fn span(name: &'static str) -> SpanData {
     Finished { context, parent, name: name.into(), kind: Kind::Server, began, took, failure, attributes }.into()
 }
 
-/// Keeps what it is sent.
+/// A collector that stores every request.
 #[derive(Clone, Default)]
 struct Keeping(Arc<Kept>);
 
@@ -64,7 +64,7 @@ struct Kept {
     metrics: Mutex<Vec<ExportMetricsServiceRequest>>,
 }
 
-/// Takes a message, if it came with the header that was asked for.
+/// Stores a request if it has the configured authorization header.
 fn keep<T, R: Default>(kept: &Mutex<Vec<T>>, request: Request<T>) -> Result<Response<R>, Status> {
     let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
     if header != Some("Bearer x") {
@@ -139,7 +139,7 @@ async fn all_three_signals_arrive_with_what_the_process_is() {
         context.scope_now(|| tracing::warn!(volume = "demo", "it is full"));
         tracing::error!(target: "h2::client", "what the exporter is made of does not feed it");
     });
-    // At the end everything is sent, whatever the time.
+    // Shutdown flushes everything, regardless of the export intervals.
     tokio::task::spawn_blocking(move || exporter.end(Duration::from_secs(30))).await.unwrap();
 
     let traces = collector.0.traces.lock().unwrap();
@@ -159,7 +159,7 @@ async fn all_three_signals_arrive_with_what_the_process_is() {
     assert!(TABLE.instruments.iter().all(|instrument| named(instrument.name)));
 }
 
-/// Takes every message, and rejects one item in it.
+/// A collector that accepts every message but rejects one item in it.
 #[derive(Clone)]
 struct Picky;
 
@@ -226,7 +226,7 @@ async fn what_a_collector_rejects_of_a_message_is_lost() {
         tracing::warn!("one");
         tracing::warn!("other");
     });
-    // Only now, so that both lines are in one message.
+    // Start the exporter only now, so that both lines are in one message.
     let exporter = exports.start().unwrap();
     let lost = |signal: Signal| {
         let lost = REGISTRY.snapshot();
@@ -243,7 +243,7 @@ async fn what_a_collector_rejects_of_a_message_is_lost() {
     drop(exporter);
 }
 
-/// A collector that answers when and how it likes.
+/// A collector that answers after a delay, and optionally with an error.
 #[derive(Clone, Copy)]
 struct Odd {
     after: Duration,
@@ -347,7 +347,7 @@ async fn a_collector_that_is_not_there_harms_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_collector_that_hangs_harms_nobody() {
-    // Connections are made by the kernel, and nobody reads from them.
+    // The kernel accepts the connections, but nothing reads from them.
     harms_nobody(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), None).await;
 }
 

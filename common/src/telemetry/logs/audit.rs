@@ -21,7 +21,7 @@ use crate::{
 const WAIT: Duration = Duration::from_millis(500);
 /// How long a report is retried in the background.
 const RETRY_FOR: Duration = Duration::from_secs(3_600);
-/// Reports that wait for a leader. Further changes are only logged.
+/// Maximum number of reports waiting for a leader. Further changes are only logged.
 const MAX_PENDING: usize = 16;
 
 static REPORTER: RwLock<Option<Reporter>> = RwLock::new(None);
@@ -34,7 +34,7 @@ struct Reporter {
     mdms: Vec<Endpoint>,
 }
 
-/// Names this process and its MDMs. Changes are not reported before this is called.
+/// Sets this process's identity and MDMs for the reports. Changes are not reported before this is called.
 pub fn report_changes_to(mdms: Vec<Endpoint>, kind: ComponentKind, name: String) {
     *REPORTER.write().unwrap_or_else(PoisonError::into_inner) = Some(Reporter { kind, name, mdms });
 }

@@ -1,4 +1,4 @@
-//! Log events on their way to a collector: into the exporter's queue, with the ids of the span that they belong to.
+//! Forwards log events to the exporter's queue, tagged with the ids of the current span.
 
 use std::{fmt, sync::Arc};
 
@@ -20,10 +20,10 @@ use crate::telemetry::{
     trace::Context,
 };
 
-/// What the exporter itself is made of. What these say would be exported, and make them say more.
+/// The crates that the exporter itself uses. Exporting their log events would cause more of them, in a feedback loop.
 const EXPORTERS_OWN: [&str; 7] = ["h2", "hyper", "hyper_util", "opentelemetry", "rustls", "tonic", "tower"];
 
-/// The layer that takes events there.
+/// Returns a `tracing` layer that puts log events into `queue`.
 pub(in crate::telemetry) fn to<S>(queue: Arc<Queue<Record>>) -> Box<dyn Layer<S> + Send + Sync>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
@@ -59,7 +59,7 @@ impl LogProcessor for Enqueue {
         Ok(())
     }
 
-    /// The exporter's thread sends what is left.
+    /// Nothing to do: the exporter thread flushes the queue.
     fn shutdown_with_timeout(&self, _most: std::time::Duration) -> OTelSdkResult {
         Ok(())
     }

@@ -12,7 +12,7 @@ use tracing_subscriber::{
 
 use crate::{escape, telemetry::trace::Context};
 
-/// See the module.
+/// An event formatter that wraps `F`, escapes its output and appends the current trace id.
 pub(super) struct WithTrace<F> {
     line: F,
     json: bool,

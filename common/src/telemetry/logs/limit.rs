@@ -1,4 +1,4 @@
-//! How much one place in the code may say: in a flood the first lines tell, and the rest hides everything else.
+//! Rate-limits log lines per call site. In a flood the first lines are informative, and the rest hide everything else.
 
 use std::{
     collections::HashMap,
@@ -17,15 +17,15 @@ crate::instruments! {
     SUPPRESSED: Counter = "pflex.log.suppressed", "{line}", ["code.file.path", "code.line.number"];
 }
 
-/// Lines of one place in a [`WINDOW`]: more than anybody reads.
+/// Maximum number of lines per call site in one [`WINDOW`].
 const MOST: u64 = 100;
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// The layer that leaves lines out.
+/// The `tracing` layer that suppresses the excess lines.
 #[derive(Debug, Default)]
 pub(super) struct Limit(Mutex<Sites>);
 
-/// As many as there are places that have said something.
+/// The current window of each call site that has logged.
 #[derive(Debug, Default)]
 struct Sites {
     windows: HashMap<Place, Window>,
@@ -47,7 +47,7 @@ struct Place {
 impl<S: Subscriber> Layer<S> for Limit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        // Details are only written if somebody asked for them, and who did wants them all.
+        // Debug and trace lines are never limited: they appear only on request, and then all are wanted.
         if *metadata.level() > Level::INFO || metadata.target() == module_path!() {
             return true;
         }
@@ -55,7 +55,7 @@ impl<S: Subscriber> Layer<S> for Limit {
         let (allowed, left_out) = {
             let mut sites = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let now = Instant::now();
-            // First, because it may be this place's turn again.
+            // Collect the expired windows first, because this call site's may be among them.
             let mut left_out = sites.left_out(now);
             let (allowed, before) = sites.says(place, now);
             left_out.extend(before.map(|lines| (place, lines)));
@@ -76,7 +76,8 @@ impl<S: Subscriber> Layer<S> for Limit {
 }
 
 impl Sites {
-    /// Whether this place may say one more, and how many of its lines were left out in a window that is over with it.
+    /// Counts a line. Returns whether it may be logged and, if a window has just ended, how many lines that window
+    /// suppressed.
     fn says(&mut self, place: Place, now: Instant) -> (bool, Option<u64>) {
         let new = Window { began: now, said: 0 };
         let window = self.windows.entry(place).or_insert(new);
@@ -86,7 +87,7 @@ impl Sites {
         (window.said <= MOST, before)
     }
 
-    /// Windows that are over and in which lines were left out, each once. Looks once a second.
+    /// Returns the number of lines suppressed in each expired window, once per window. Scans at most once a second.
     fn left_out(&mut self, now: Instant) -> Vec<(Place, u64)> {
         if self.looked.is_some_and(|at| now.duration_since(at) < Duration::from_secs(1)) {
             return Vec::new();

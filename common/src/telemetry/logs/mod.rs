@@ -1,7 +1,7 @@
-//! Logs: to stderr, and to a collector if there is one. Which lines are written can be changed while the process runs.
+//! Logging to stderr, and to a collector if one is configured. The log filter can be changed at run time.
 //!
-//! A line that belongs to a request has the id of its trace. A place in the code that says the same all the time is cut short,
-//! and what was left out is counted ([`limit`]).
+//! A line that belongs to a request carries its trace id. A call site that floods the log is rate-limited, and the
+//! suppressed lines are counted ([`limit`]).
 
 mod audit;
 pub(super) mod bridge;
@@ -25,31 +25,31 @@ use format::WithTrace;
 use limit::Limit;
 pub use service::{ThisProcess, answer, service};
 
-/// What is written if nobody says anything else.
+/// The default log filter.
 const DEFAULT: &str = "info,openraft=warn";
 
-/// What logging says of itself.
+/// The logging subsystem's own metrics.
 pub(super) static TABLE: Table = limit::TABLE;
 
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
-/// A filter that cannot be used.
+/// Why the log filter cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum FilterError {
-    /// It does not parse.
+    /// The filter does not parse.
     #[error("`{filter}` is no filter of log lines, such as `debug` or `info,pflex_sds=debug`: {why}")]
     Unreadable {
-        /// As it was given.
+        /// The filter as given.
         filter: String,
-        /// What is wrong with it.
+        /// The parse error.
         why: String,
     },
-    /// Somebody else's logger runs in this process.
+    /// This process uses a logger that pflex did not install.
     #[error("the log of this process cannot be changed while it runs")]
     Fixed,
 }
 
-/// Begins to log. A process that logs already keeps its logger.
+/// Installs the logger, unless the process already has one.
 pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
     let (filter, refused) = from_environment();
     let (filter, handle) = reload::Layer::new(filter);
@@ -69,7 +69,7 @@ pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
     }
 }
 
-/// The filter that the process was started with, and why it is not the one that was asked for.
+/// Returns the filter from `PFLEX_LOG`; if that is invalid, the default filter and the error.
 fn from_environment() -> (EnvFilter, Option<FilterError>) {
     let asked = std::env::var("PFLEX_LOG").unwrap_or_default();
     match parse(if asked.is_empty() { DEFAULT } else { &asked }) {
@@ -81,7 +81,7 @@ fn from_environment() -> (EnvFilter, Option<FilterError>) {
 fn parse(filter: &str) -> Result<EnvFilter, FilterError> {
     let refused = |why: String| FilterError::Unreadable { filter: filter.to_owned(), why };
     for part in filter.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        // A single word that is no level would be taken for the name of a module, and every other line would stop.
+        // A bare word that is not a level would be taken as a module name, and would silence all other lines.
         if !part.contains(['=', '[', ':', '_']) && part.parse::<LevelFilter>().is_err() {
             return Err(refused(format!("`{part}` is none of error, warn, info, debug, trace and off")));
         }
@@ -89,7 +89,7 @@ fn parse(filter: &str) -> Result<EnvFilter, FilterError> {
     EnvFilter::try_new(filter).map_err(|error| refused(error.to_string()))
 }
 
-/// Which lines are written.
+/// Returns the current log filter.
 ///
 /// # Errors
 /// [`FilterError::Fixed`].
@@ -98,13 +98,13 @@ pub fn filter() -> Result<String, FilterError> {
     handle.with_current(ToString::to_string).map_err(|_gone| FilterError::Fixed)
 }
 
-/// Installs a filter and returns its normalised text. An empty filter is the one from the start.
+/// Installs a filter and returns its normalised text. An empty filter restores the startup filter.
 fn set_filter(filter: &str, requested_by: &str) -> Result<String, FilterError> {
     let handle = FILTER.get().ok_or(FilterError::Fixed)?;
     let parsed = if filter.is_empty() { from_environment().0 } else { parse(filter)? };
     let said = parsed.to_string();
     let announce = || tracing::warn!(filter = said, requested_by, "the log filter is changed");
-    // Before the change if possible, because the new filter may be `off`.
+    // Log before the change if possible, because the new filter may be `off`.
     let is_logging = tracing::enabled!(tracing::Level::WARN);
     if is_logging {
         announce();

@@ -1,4 +1,4 @@
-//! The log's filter over gRPC, on a port of every process.
+//! The gRPC service with which every process's log filter is read and changed.
 
 use pflex_proto::{
     pb::{
@@ -15,20 +15,20 @@ use crate::{
     net::{Peer, identity},
 };
 
-/// See [`Process`].
+/// Implements the [`Process`] service for this process.
 #[derive(Clone, Copy, Debug)]
 pub struct ThisProcess;
 
-/// For the control port of an SDS or SDC. Anybody may read the filter, like the metrics. These processes know no users or roles,
-/// so people change it through an MDM.
+/// Returns the service for the control port of an SDS or SDC. Reading the filter needs no authentication, like the
+/// metrics. These processes know no users or roles, so operators change the filter through an MDM.
 pub fn service() -> ProcessServer<ThisProcess> {
     ProcessServer::new(ThisProcess)
 }
 
-/// Returns the filter, after changing it to `new_filter` if that is given. The caller has checked the rights.
+/// Returns the filter, after changing it to `new_filter` if that is given. The caller has checked the permissions.
 ///
 /// # Errors
-/// When the filter does not parse, or this process's logger is not ours.
+/// If the filter does not parse, or pflex did not install this process's logger.
 pub async fn answer(new_filter: Option<String>, requested_by: String) -> Result<LogFilterReply, Status> {
     let refused = |error: FilterError| {
         let reason = match error {
@@ -49,7 +49,8 @@ impl Process for ThisProcess {
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_else(|| Peer::new(None, None));
         let LogFilterRequest { filter, requested_by } = request.into_inner();
         let caller = peer.address().map_or_else(|| "a caller".to_owned(), |address| format!("a caller from {address}"));
-        // A cluster that spans hosts without TLS cannot be secured, so everybody is its administrator.
+        // A cluster that spans hosts without TLS cannot authenticate callers, so every caller counts as an
+        // administrator.
         let is_open = !identity::is_required() && audit::has_remote_mdm();
         if filter.is_some() && !is_open && !is_mdm_or_owner(&peer) {
             tracing::warn!("{caller} was refused a change of the log filter");
@@ -61,7 +62,8 @@ impl Process for ThisProcess {
     }
 }
 
-/// Certificates of an operator's own CA name no role, so each of them counts.
+/// Returns whether the peer may change the filter. Certificates from an operator's own CA name no role, so all of them
+/// may.
 fn is_mdm_or_owner(peer: &Peer) -> bool {
     peer.member().map_or_else(|| peer.is_of_the_cluster(), |member| member.part == Part::Mdm)
 }

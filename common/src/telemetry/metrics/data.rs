@@ -1,27 +1,27 @@
-//! What a series says when it is read.
+//! The value of a metric series.
 
 use std::ops::AddAssign;
 
 /// The value of a series at one moment.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Data {
-    /// Of counters and up-down counters of whole things.
+    /// The value of an integer counter or up-down counter.
     Whole(i64),
-    /// Of gauges, and of counters of seconds.
+    /// The value of a gauge, or of a counter of seconds.
     Real(f64),
-    /// How many values were in which range.
+    /// The value of a histogram.
     Buckets {
-        /// The upper ends (inclusive) of all ranges but the last, in the unit of the instrument.
+        /// The inclusive upper bounds of all buckets but the last, in the instrument's unit.
         bounds: &'static [f64],
-        /// One more than `bounds`; each counts its own range alone.
+        /// The count of each bucket, not cumulative. Has one more element than `bounds`.
         counts: Vec<u64>,
-        /// Of all values.
+        /// The sum of all recorded values.
         sum: f64,
     },
 }
 
 impl Data {
-    /// Whether anything in it is less than in what the same series said before.
+    /// Returns whether the value, or any bucket, is lower than in an earlier reading of the same series.
     pub(super) fn is_less(&self, before: &Self) -> bool {
         match (self, before) {
             (Self::Whole(now), Self::Whole(before)) => now < before,
@@ -33,7 +33,7 @@ impl Data {
         }
     }
 
-    /// How many values a histogram has; what it counts or shows, else.
+    /// Returns a histogram's sample count, or any other series' value.
     pub fn total(&self) -> f64 {
         match self {
             Self::Whole(value) => *value as f64,
@@ -43,7 +43,7 @@ impl Data {
     }
 }
 
-/// Two series as one. They are of one instrument, so they are alike.
+/// Merges two series. Both belong to the same instrument, so they have the same variant.
 impl AddAssign for Data {
     fn add_assign(&mut self, other: Self) {
         match (self, other) {

@@ -1,8 +1,8 @@
-//! What volumes counted that are not there any more.
+//! Retains the counts of volumes whose series have disappeared.
 //!
-//! Where there are too many volumes, a reader gets one sum of them all (`Snapshot::bounded`). A sum that shrinks is a process that
-//! began anew to whoever reads it, so what a volume counted stays in the sum when the volume goes, and when it begins anew: as much
-//! as the last look saw of it. Levels are no counts: they go with their volume.
+//! With too many volumes, a reader gets one sum over all of them (`Snapshot::bounded`). A reader interprets a
+//! decreasing sum as a process restart. So when a volume's series disappears or resets, its count from the previous
+//! snapshot stays in the sum. Gauges and up-down counters are not cumulative, and disappear with their volume.
 
 use std::collections::BTreeMap;
 
@@ -11,21 +11,22 @@ use super::{
     snapshot::{Family, Point, add},
 };
 
-/// Notes what goes from one look to the next. It holds as much as a look reads.
+/// Tracks the per-volume series that disappear between snapshots. Holds a copy of those in the last snapshot.
 #[derive(Debug)]
 pub(super) struct Departed {
     seen: BTreeMap<&'static str, Family>,
-    /// By instrument, and by the attributes that are left without the volume.
+    /// The retained counts, by instrument and by the attributes other than the volume.
     sums: BTreeMap<&'static str, BTreeMap<Labels, Point>>,
 }
 
 impl Departed {
-    /// Nothing yet.
+    /// Creates an empty tracker.
     pub(super) const fn new() -> Self {
         Self { seen: BTreeMap::new(), sums: BTreeMap::new() }
     }
 
-    /// Looks at what was just read, and tells each family what it lacks. Looks must come in the order in which they were taken.
+    /// Compares a new snapshot with the previous one, and gives each family its retained counts. Snapshots must be
+    /// passed in order.
     pub(super) fn look(&mut self, families: &mut BTreeMap<&'static str, Family>) {
         for (name, before) in std::mem::take(&mut self.seen) {
             let now = families.get(name);

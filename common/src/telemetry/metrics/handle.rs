@@ -1,6 +1,7 @@
-//! What records: a few atomics that an owner keeps and the registry reads. Clones record into the same series.
+//! Metric handles: a few atomics that their owner updates and the registry reads. Clones record into the same series.
 //!
-//! Relaxed everywhere: a reader may see one of two recordings that happened together, and has the other at the next look.
+//! All accesses are relaxed: a reader may see only one of two simultaneous updates, and sees the other in its next
+//! snapshot.
 
 use std::{
     sync::{
@@ -13,11 +14,11 @@ use std::{
 use super::{Data, Kind};
 use crate::histogram;
 
-/// The numbers of one series, as its handle lays them out.
+/// The atomics of one series. Their layout depends on the handle type.
 pub type Cells = Arc<[AtomicU64]>;
 
 const NANOSECONDS: f64 = 1e9;
-/// From 50 us, an IO that met a warm cache, to the 10 s after which every request was given up.
+/// Bucket bounds from 50 us (an IO served from cache) to 10 s (the request timeout).
 const TIMES_NS: [u64; 17] = [
     50_000,
     100_000,
@@ -37,10 +38,10 @@ const TIMES_NS: [u64; 17] = [
     5_000_000_000,
     10_000_000_000,
 ];
-/// The same in seconds, written out so that each is printed as it stands here.
+/// The same bounds in seconds, as literals so that each prints exactly as written.
 const TIMES: [f64; TIMES_NS.len()] =
     [0.00005, 0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
-/// Powers of four: entries of a batch as well as bytes of a request.
+/// Bucket bounds in powers of four, which suit both the entries of a batch and the bytes of a request.
 const SIZES: [f64; 13] = [
     1.0,
     4.0,
@@ -57,39 +58,39 @@ const SIZES: [f64; 13] = [
     16_777_216.0,
 ];
 
-/// A handle, as the registry sees it.
+/// The registry's interface to a handle type.
 pub trait Measure: Sized {
-    /// What its series are.
+    /// The kind of metric.
     const KIND: Kind;
-    /// How many numbers it needs.
+    /// The number of atomics per series.
     const CELLS: usize;
-    /// What an [`Observer`](super::Observer) gives instead of recording.
+    /// The value that an [`Observer`](super::Observer) supplies instead of recording.
     type Reading;
 
-    /// A handle on these numbers, of which there are [`CELLS`](Self::CELLS).
+    /// Creates a handle on `cells`, which has [`CELLS`](Self::CELLS) elements.
     fn on(cells: Cells) -> Self;
-    /// What the numbers say.
+    /// Reads the series' value from its atomics.
     fn read(cells: &[AtomicU64]) -> Data;
-    /// What an observer says.
+    /// Converts an observer's reading to a series value.
     fn reading(reading: Self::Reading) -> Data;
 }
 
-/// Things that happened.
+/// A monotonic count of events.
 #[derive(Clone, Debug)]
 pub struct Counter(Cells);
 
 impl Counter {
-    /// One more.
+    /// Adds one.
     pub fn increment(&self) {
         self.add(1);
     }
 
-    /// So many more.
+    /// Adds `more`.
     pub fn add(&self, more: u64) {
         self.0[0].fetch_add(more, Relaxed);
     }
 
-    /// How many there were.
+    /// Returns the current count.
     pub fn get(&self) -> u64 {
         self.0[0].load(Relaxed)
     }
@@ -113,12 +114,12 @@ impl Measure for Counter {
     }
 }
 
-/// Time that something took in all: waited, worked, was out of service. In seconds.
+/// A monotonic total of time, such as time spent waiting. Exported in seconds.
 #[derive(Clone, Debug)]
 pub struct TimeCounter(Cells);
 
 impl TimeCounter {
-    /// So much longer.
+    /// Adds `more` to the total.
     pub fn add(&self, more: Duration) {
         self.0[0].fetch_add(nanoseconds(more), Relaxed);
     }
@@ -142,12 +143,12 @@ impl Measure for TimeCounter {
     }
 }
 
-/// Things that are there now, and of which the sum over all owners means something: connections, waiting requests.
+/// A count that rises and falls and can be summed over all owners, such as open connections or waiting requests.
 #[derive(Clone, Debug)]
 pub struct UpDownCounter(Cells);
 
 impl UpDownCounter {
-    /// So many more, or fewer.
+    /// Adds `change`, which may be negative.
     pub fn add(&self, change: i64) {
         // Two's complement: adding a negative number modulo 2^64 subtracts.
         self.0[0].fetch_add(change.cast_unsigned(), Relaxed);
@@ -172,12 +173,12 @@ impl Measure for UpDownCounter {
     }
 }
 
-/// What is, now. Of several with the same attributes the newest is seen.
+/// A current value. Of several gauges with the same attributes, only the newest is exported.
 #[derive(Clone, Debug)]
 pub struct Gauge(Cells);
 
 impl Gauge {
-    /// It is so much.
+    /// Sets the value.
     pub fn set(&self, value: f64) {
         self.0[0].store(value.to_bits(), Relaxed);
     }
@@ -201,19 +202,19 @@ impl Measure for Gauge {
     }
 }
 
-/// How long things took, each by itself: a histogram from 50 us to 10 s.
+/// A latency histogram with buckets from 50 us to 10 s.
 #[derive(Clone, Debug)]
 pub struct Durations(Cells);
 
 impl Durations {
-    /// One more that took so long.
+    /// Records one duration.
     pub fn record(&self, took: Duration) {
         let took = nanoseconds(took);
         self.0[TIMES_NS.partition_point(|bound| *bound < took)].fetch_add(1, Relaxed);
         self.0[TIMES_NS.len() + 1].fetch_add(took, Relaxed);
     }
 
-    /// How many were recorded.
+    /// Returns the number of recorded durations.
     pub fn count(&self) -> u64 {
         self.0[..=TIMES_NS.len()].iter().map(|count| count.load(Relaxed)).sum()
     }
@@ -221,7 +222,7 @@ impl Durations {
 
 impl Measure for Durations {
     const KIND: Kind = Kind::Histogram;
-    /// A count for each range, and the sum.
+    /// A count for each bucket, and the sum.
     const CELLS: usize = TIMES_NS.len() + 2;
     type Reading = histogram::Snapshot;
 
@@ -235,8 +236,8 @@ impl Measure for Durations {
         Data::Buckets { bounds: &TIMES, counts, sum: sum.load(Relaxed) as f64 / NANOSECONDS }
     }
 
-    /// The ranges of such a histogram are a quarter of a power of two wide. One that spans a bound counts where its middle
-    /// is, so a value is moved by an eighth at most.
+    /// The source histogram has four buckets per power of two. A bucket that spans one of the bounds is assigned by its
+    /// midpoint, so a value moves by at most an eighth.
     fn reading(reading: histogram::Snapshot) -> Data {
         let mut counts = vec![0; TIMES.len() + 1];
         for (most_us, count) in reading.buckets {
@@ -247,12 +248,12 @@ impl Measure for Durations {
     }
 }
 
-/// How large or how many things were, each by itself: a histogram in powers of four, up to 16 Mi.
+/// A histogram of sizes or counts, with buckets in powers of four up to 16 Mi.
 #[derive(Clone, Debug)]
 pub struct Sizes(Cells);
 
 impl Sizes {
-    /// One more, so large.
+    /// Records one size.
     pub fn record(&self, size: u64) {
         self.0[SIZES.partition_point(|bound| *bound < size as f64)].fetch_add(1, Relaxed);
         self.0[SIZES.len() + 1].fetch_add(size, Relaxed);
@@ -262,7 +263,7 @@ impl Sizes {
 impl Measure for Sizes {
     const KIND: Kind = Kind::Histogram;
     const CELLS: usize = SIZES.len() + 2;
-    /// All sizes since the start, which nobody keeps: record them.
+    /// Sizes cannot be observed, only recorded: no other code keeps their distribution.
     type Reading = std::convert::Infallible;
 
     fn on(cells: Cells) -> Self {

@@ -1,27 +1,28 @@
-//! What can be measured: the entries of the tables that components declare, from which `docs/METRICS.md` is made.
+//! Instrument definitions: the entries of the tables that components declare, from which `docs/METRICS.md` is
+//! generated.
 
 use std::{fmt, marker::PhantomData};
 
 use super::{Labels, Measure, REGISTRY};
 
-/// The attribute that names a volume. Series by volume are added up when there are too many of them.
+/// The attribute that identifies a volume. Per-volume series are summed when there are too many of them.
 pub const VOLUME: &str = "pflex.volume.id";
 
-/// How the values of an instrument belong together.
+/// The kind of an instrument, as in OpenTelemetry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// Only grows.
+    /// A value that only increases.
     Counter,
-    /// Grows and shrinks, and the sum over several series means something.
+    /// A value that rises and falls, and can be summed over several series.
     UpDownCounter,
-    /// What is, now.
+    /// A current value.
     Gauge,
-    /// How often a value was in which range.
+    /// A distribution of values over buckets.
     Histogram,
 }
 
 impl Kind {
-    /// Whether less than before means that it began anew.
+    /// Returns whether the kind is monotonic, so that a decrease means a reset.
     pub(super) const fn only_grows(self) -> bool {
         match self {
             Self::Counter | Self::Histogram => true,
@@ -41,35 +42,35 @@ impl fmt::Display for Kind {
     }
 }
 
-/// All that is known of an instrument before anything is measured.
+/// The static description of an instrument.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Definition {
-    /// By the semantic conventions of OpenTelemetry: lower case, from the general to the particular.
+    /// The name, by the OpenTelemetry semantic conventions: lower case, from the general to the specific.
     pub name: &'static str,
-    /// A base unit (`s`, `By`), what is counted (`{request}`), or `1` for a part of a whole.
+    /// A base unit (`s`, `By`), the thing counted (`{request}`), or `1` for a ratio.
     pub unit: &'static str,
-    /// See [`Kind`].
+    /// The kind of metric.
     pub kind: Kind,
-    /// One or more sentences for whoever builds a dashboard.
+    /// The help text, for authors of dashboards.
     pub description: &'static str,
-    /// What tells its series apart.
+    /// The names of the attributes that distinguish the instrument's series.
     pub attributes: &'static [&'static str],
 }
 
 impl Definition {
-    /// Where the attribute [`VOLUME`] is, if it has that one.
+    /// Returns the index of the [`VOLUME`] attribute, if the instrument has it.
     pub(super) fn volume(&self) -> Option<usize> {
         self.attributes.iter().position(|name| *name == VOLUME)
     }
 
-    /// The attributes of a series but for the volume; none if there is no volume among them.
+    /// Returns `labels` without the volume; `None` if the instrument has no volume attribute.
     pub(super) fn without_volume(&self, labels: &Labels) -> Option<Labels> {
         let volume = self.volume()?;
         Some(labels.iter().enumerate().filter(|(index, _)| *index != volume).map(|(_, value)| value.clone()).collect())
     }
 }
 
-/// An instrument whose series have `N` attributes and are recorded by a `T`.
+/// An instrument whose series have `N` attributes and are recorded through handles of type `T`.
 #[derive(Debug)]
 pub struct Instrument<T, const N: usize> {
     definition: Definition,
@@ -77,7 +78,7 @@ pub struct Instrument<T, const N: usize> {
 }
 
 impl<T: Measure, const N: usize> Instrument<T, N> {
-    /// For [`instruments!`](crate::instruments), which also puts it into its table.
+    /// Creates an instrument. Use [`instruments!`](crate::instruments), which also adds it to a table.
     pub const fn new(
         name: &'static str,
         unit: &'static str,
@@ -88,21 +89,21 @@ impl<T: Measure, const N: usize> Instrument<T, N> {
         Self { definition, recorded_by: PhantomData }
     }
 
-    /// Its entry in the table.
+    /// Returns the instrument's definition.
     pub const fn definition(&self) -> &Definition {
         &self.definition
     }
 
-    /// A new handle, which its owner keeps for as long as the series shall be seen. Several with the same attributes are
-    /// seen as one series, added up, so that each thread can have its own.
+    /// Returns a new handle. The series is exported for as long as the handle is kept. Handles with the same attributes
+    /// are summed into one series, so each thread can have its own.
     ///
-    /// This takes the registry's lock: do it when the owner is made, not at each recording.
+    /// This takes the registry's lock, so call it when the owner is created, not for each recording.
     pub fn series(&'static self, attributes: [&dyn fmt::Display; N]) -> T {
         REGISTRY.series(self, attributes)
     }
 
-    /// The handle that all who ask with these attributes share, and that stays until the process ends. For paths of some
-    /// thousands of recordings a second at most, whose attributes are not known before: it looks them up.
+    /// Returns the shared handle for these attributes, which lives until the process ends. Each call does a lookup, so
+    /// use it only where the attributes are not known in advance, at up to a few thousand calls a second.
     pub fn shared(&'static self, attributes: [&dyn fmt::Display; N]) -> T {
         REGISTRY.shared(self, attributes)
     }
@@ -111,9 +112,9 @@ impl<T: Measure, const N: usize> Instrument<T, N> {
 /// The instruments of a component.
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
-    /// Who measures: `mdm`, `sds`, `sdc`, or `every process`.
+    /// The component's name, such as `mdm`, `sds`, `sdc` or `every process`.
     pub component: &'static str,
-    /// In the order of the source.
+    /// The instruments, in declaration order.
     pub instruments: &'static [&'static Definition],
 }
 

@@ -1,12 +1,12 @@
-//! What a process counts and measures: one table of instruments, one registry, read by the OTLP exporter and by `/metrics`.
+//! The metrics of a process: tables of instruments and one registry, read by the OTLP exporter and by `/metrics`.
 //!
-//! Reading order: [`Instrument`] (declared by [`instruments!`](crate::instruments)), the handles ([`Counter`] and its
-//! siblings) that record, [`Registry`] that knows all handles, [`Snapshot`] that a reader takes, and what is made of one:
-//! [`openmetrics`], [`otlp`], and the page of [`page`].
+//! Reading order: [`Instrument`] (declared by [`instruments!`](crate::instruments)), the handles that record
+//! ([`Counter`] and its siblings), the [`Registry`] of all handles, the [`Snapshot`] that a reader takes, and the
+//! output formats: [`openmetrics`], [`otlp`], and the documentation [`page`].
 //!
-//! A handle is a few atomics of its owner. Recording is one or two relaxed additions, without a lock and without looking
-//! anything up, so the data threads record, too. Whoever reads does the work. The SDK's own instruments look up the
-//! attributes under a lock at each recording, and its histograms cannot be filled from outside.
+//! A handle is a few atomics. Recording is one or two relaxed additions, without a lock or a lookup, so even the data
+//! threads can record; the reader does the work. The OpenTelemetry SDK's instruments are not used because they look up
+//! the attributes under a lock for each recording, and their histograms cannot be filled from outside.
 
 mod data;
 mod departed;

@@ -1,4 +1,4 @@
-//! Values that are kept elsewhere already: they are asked for when somebody reads.
+//! Observers: callbacks that supply values which are already kept elsewhere, whenever the metrics are read.
 
 use std::{collections::BTreeMap, fmt, time::SystemTime};
 
@@ -8,14 +8,14 @@ use super::{
     snapshot::{Family, Point, insert},
 };
 
-/// What an observer writes into.
+/// The sink that an observer writes its values to.
 pub struct Readings<'a> {
     pub(super) families: &'a mut BTreeMap<&'static str, Family>,
     pub(super) began: SystemTime,
 }
 
 impl Readings<'_> {
-    /// One value. It counts as a series of its own, beside those that are recorded.
+    /// Adds one value, as a series of its own alongside the recorded ones.
     pub fn put<T: Measure, const N: usize>(
         &mut self,
         instrument: &'static Instrument<T, N>,
@@ -34,14 +34,14 @@ impl fmt::Debug for Readings<'_> {
     }
 }
 
-/// As long as this is kept, its function is asked.
+/// A guard that keeps an observer's callback registered until it is dropped.
 #[derive(Debug)]
 #[must_use = "who is dropped is asked no more"]
 pub struct Observer(pub(super) ObserverId);
 
-/// Has `read` asked at each export and each scrape, on the thread of whoever reads. It must not wait: it looks at atomics,
-/// at a `watch` channel, or behind a lock that is held for moments, and takes no snapshot itself. What it captures lives as
-/// long as the [`Observer`], so hold a `Weak` of what owns the observer.
+/// Registers `read` to be called at each export and scrape, on the reader's thread. It must not block or take a
+/// snapshot itself; it may read atomics, a `watch` channel, or data behind a briefly held lock. Its captures live as
+/// long as the [`Observer`], so capture only a `Weak` of the observer's owner.
 pub fn observe(read: impl Fn(&mut Readings<'_>) + Send + Sync + 'static) -> Observer {
     Observer(REGISTRY.observe(Box::new(read)))
 }

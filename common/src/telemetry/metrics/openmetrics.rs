@@ -1,28 +1,28 @@
-//! A snapshot as Prometheus and its relatives read it: OpenMetrics 1.0, or the older text format 0.0.4.
+//! Renders a snapshot for Prometheus: OpenMetrics 1.0, or the older text format 0.0.4.
 //!
-//! Names follow the rules by which OTLP collectors translate them, so that a query finds the same series on either way:
-//! dots become underscores, the unit and `_total` are appended.
+//! Names are translated by the same rules as in OTLP collectors, so that a query finds the same series by either route:
+//! dots become underscores, and the unit and `_total` are appended.
 
 use std::fmt::{self, Write as _};
 
 use super::{Data, Family, Kind, Labels, Snapshot};
 
-/// Which text.
+/// The exposition format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
     /// <https://github.com/prometheus/OpenMetrics/blob/main/specification/OpenMetrics.md>, version 1.0.0.
     OpenMetrics,
-    /// What Prometheus had before, and what `curl` gets.
+    /// The older Prometheus text format 0.0.4, and the default for clients such as `curl`.
     Text,
 }
 
 impl Format {
-    /// What an `Accept` header asks for.
+    /// Returns the format that an `Accept` header asks for.
     pub fn accepted(accept: &str) -> Self {
         if accept.contains("application/openmetrics-text") { Self::OpenMetrics } else { Self::Text }
     }
 
-    /// The `Content-Type` of the answer.
+    /// Returns the `Content-Type` of the response.
     pub const fn content_type(self) -> &'static str {
         match self {
             Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
@@ -31,7 +31,7 @@ impl Format {
     }
 }
 
-/// The whole answer. `resource` says of which process it is, as the series `target_info`.
+/// Renders the response body. `resource` identifies the process and becomes the series `target_info`.
 pub fn render(snapshot: &Snapshot, resource: &[(String, String)], format: Format) -> String {
     let mut text = String::new();
     let written = write(&mut text, snapshot, resource, format);
@@ -39,7 +39,7 @@ pub fn render(snapshot: &Snapshot, resource: &[(String, String)], format: Format
     text
 }
 
-/// What the name of an instrument is over there, without the `_total` of a counter.
+/// Returns an instrument's Prometheus name, without a counter's `_total` suffix.
 pub fn name(name: &str, unit: &str, kind: Kind) -> String {
     let name = name.replace(['.', '-'], "_");
     let suffix = match unit {
@@ -77,7 +77,7 @@ fn write_family(text: &mut String, family: &Family, format: Format) -> fmt::Resu
         Kind::UpDownCounter | Kind::Gauge => ("gauge", ""),
         Kind::Histogram => ("histogram", ""),
     };
-    // The older format calls a counter by the name of its series.
+    // In the older format a counter's family name includes `_total`.
     let family_name = if format == Format::Text { format!("{name}{total}") } else { name.clone() };
     writeln!(text, "# TYPE {family_name} {kind}")?;
     if let Some(unit) = ["seconds", "bytes", "ratio"].iter().find(|unit| name.ends_with(*unit))
@@ -152,7 +152,7 @@ fn attributes<'a>(
     Ok(())
 }
 
-/// What an attribute is called over there. One bad name, and the whole page would be refused.
+/// Converts an attribute name to a valid Prometheus label. One invalid name would fail the whole scrape.
 fn label(attribute: &str) -> String {
     let allowed = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '_' };
     let digit = attribute.starts_with(|first: char| first.is_ascii_digit());
@@ -171,7 +171,7 @@ fn escape(text: &mut String, value: &str) -> fmt::Result {
     Ok(())
 }
 
-/// Infinite and missing values are spelled in their own way there.
+/// Formats a float, with the Prometheus spelling of infinities.
 fn real(value: f64) -> String {
     match value {
         f64::INFINITY => "+Inf".to_owned(),

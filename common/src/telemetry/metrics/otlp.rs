@@ -1,4 +1,4 @@
-//! A snapshot as an OTLP collector takes it: sums and histograms since the start of their series.
+//! Converts a snapshot to OTLP messages, with cumulative sums and histograms.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,10 +15,10 @@ use super::{Data, Family, Kind, Labels, Point, Snapshot};
 
 type Series<'a> = (&'a Labels, &'a Point);
 
-/// Data points in one message. A histogram is some 300 bytes, and collectors take 4 MiB.
+/// Maximum data points per message. A histogram point is about 300 bytes, and collectors accept 4 MiB.
 const MOST_POINTS: usize = 4_000;
 
-/// All series of a process, in as many messages as it takes, each with the number of its data points.
+/// Returns all series in as many messages as needed, each with its number of data points.
 pub fn messages(snapshot: &Snapshot, resource: &[(String, String)]) -> Vec<(usize, ResourceMetrics)> {
     let mut messages = Vec::new();
     let mut metrics = Vec::new();

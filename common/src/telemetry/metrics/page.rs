@@ -1,4 +1,4 @@
-//! `docs/METRICS.md`, made of the tables of instruments.
+//! Generates `docs/METRICS.md` from the tables of instruments.
 
 use std::fmt::{self, Write as _};
 
@@ -14,7 +14,7 @@ Each instrument has its name in OpenTelemetry, and below it the one that Prometh
 at 1, 2 and 5 times each power of ten from 50 µs to 10 s; those of sizes at each power of four up to 16 Mi.
 ";
 
-/// The page.
+/// Renders the page as Markdown.
 pub fn render(tables: &[Table]) -> String {
     let mut text = HEAD.to_owned();
     let written = tables.iter().try_for_each(|table| write_table(&mut text, table));

@@ -1,8 +1,9 @@
-//! All series of a process. It holds the numbers that handles record into, and reads them when somebody asks.
+//! The registry of a process's metric series. It holds the atomics that handles record into, and reads them on demand.
 //!
-//! The lock is taken to make a handle and to look at the list, never to record. A series whose handles are all gone is given
-//! to another one with the same attributes, so that a sum never shrinks, or else is read once more and forgotten. What volumes
-//! counted stays in the sum over all volumes (`departed`).
+//! The lock is taken to create a handle and to list the series, never to record. When a series' handles are all
+//! dropped, its counts are added to another series with the same attributes, so that a sum never decreases. If there is
+//! none, the series is read one last time and removed. The counts of removed volumes stay in the sum over all volumes
+//! (`departed`).
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,26 +22,26 @@ use super::{
     snapshot::{Labels, Point, Snapshot, insert},
 };
 
-/// The one of this process.
+/// The global registry of this process.
 pub static REGISTRY: Registry = Registry::new();
 
-/// Series of an instrument that [`Registry::shared`] makes. What they are named after may come from a network; whatever is
-/// beyond counts as one series.
+/// Maximum number of series per instrument that [`Registry::shared`] creates, because attribute values may come from
+/// the network. All further ones share one overflow series.
 const MAX_SHARED: usize = 1_000;
-/// What the attributes of that one series say.
+/// The value of every attribute of the overflow series.
 const BEYOND: &str = "_OTHER";
-/// Nobody may ever read: series that are gone are looked for when the list has doubled, from so many on.
+/// Metrics may never be read, so unused series are also removed whenever the list doubles, starting at this length.
 const FIRST_SWEEP: usize = 1_024;
 
-/// See the module.
+/// A set of metric series and observers.
 pub struct Registry {
     inner: Mutex<Inner>,
-    /// Held during a look, so that looks have an order.
+    /// Locked for the duration of a snapshot, which serialises snapshots.
     departed: Mutex<Departed>,
     shared: RwLock<BTreeMap<&'static str, HashMap<Labels, Cells>>>,
 }
 
-/// Which observer.
+/// Identifies a registered observer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ObserverId(u64);
 
@@ -63,7 +64,7 @@ struct Series {
 }
 
 impl Registry {
-    /// An empty one.
+    /// Creates an empty registry.
     #[expect(clippy::new_without_default, reason = "there is one, and tests make theirs by name")]
     pub const fn new() -> Self {
         let inner = Inner { series: Vec::new(), sweep_at: FIRST_SWEEP, observers: BTreeMap::new(), next_observer: 0 };
@@ -100,7 +101,7 @@ impl Registry {
         T::on(Arc::clone(cells))
     }
 
-    /// Has a function asked at each look.
+    /// Registers a callback that runs for each snapshot.
     pub(super) fn observe(&self, read: Box<dyn Fn(&mut Readings<'_>) + Send + Sync>) -> ObserverId {
         let mut inner = self.inner();
         let id = ObserverId(inner.next_observer);
@@ -109,14 +110,14 @@ impl Registry {
         id
     }
 
-    /// Asks it no more.
+    /// Unregisters an observer.
     pub(super) fn forget(&self, observer: ObserverId) {
-        // What it captured is dropped without the lock: it may own handles and observers.
+        // Drop the callback outside the lock: its captures may own handles and observers.
         let gone = self.inner().observers.remove(&observer);
         drop(gone);
     }
 
-    /// All series, now.
+    /// Reads the current values of all series.
     pub fn snapshot(&self) -> Snapshot {
         let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
         let (series, observers) = {
@@ -154,8 +155,8 @@ impl Registry {
 }
 
 impl Inner {
-    /// Forgets series without a handle. What they counted goes to one with the same attributes; those that have none are
-    /// returned, for a last look.
+    /// Removes the series that have no handle, adding their counts to a series with the same attributes. Returns those
+    /// without such a series, so that they can be read one last time.
     fn sweep(&mut self) -> Vec<Series> {
         let mut gone = Vec::new();
         for mut series in std::mem::take(&mut self.series) {

@@ -1,4 +1,5 @@
-//! All series of a process at one moment, as exporters take them: grouped by instrument, equal series added up, bounded.
+//! All series of a process at one moment, ready for export: grouped by instrument, with equal series summed, and
+//! bounded in number.
 
 use std::{
     collections::{
@@ -13,15 +14,15 @@ use super::{Data, Definition, Kind, VOLUME};
 /// The values of the attributes, in the order of the definition.
 pub type Labels = Box<[Box<str>]>;
 
-/// Volumes whose series are shown each by itself, unless more were asked for.
+/// Maximum number of volumes that get their own series, unless `every_volume` is set.
 const MAX_VOLUMES: usize = 1_000;
-/// Series of one instrument that a reader gets at most, whatever was asked for.
+/// Hard limit on the exported series of one instrument.
 const MAX_SERIES: usize = 100_000;
 
-/// See the module.
+/// The values of all series at one moment.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Snapshot {
-    /// When it was taken.
+    /// When the snapshot was taken.
     pub at: SystemTime,
     pub(super) families: BTreeMap<&'static str, Family>,
 }
@@ -29,38 +30,38 @@ pub struct Snapshot {
 /// The series of an instrument.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Family {
-    /// Of what.
+    /// The instrument's definition.
     pub definition: &'static Definition,
-    /// By their attributes.
+    /// The series, by their attribute values.
     pub points: BTreeMap<Labels, Point>,
-    /// What volumes counted that are gone, without the attribute [`VOLUME`].
+    /// The retained counts of removed volumes, without the attribute [`VOLUME`].
     pub(super) departed: BTreeMap<Labels, Point>,
-    /// Whether the attribute [`VOLUME`] was left out, because there are too many.
+    /// Whether the attribute [`VOLUME`] was dropped because there are too many volumes.
     without_volumes: bool,
 }
 
-/// What one series says.
+/// The value of one series.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Point {
-    /// Since when it counts.
+    /// The start time of the series.
     pub began: SystemTime,
-    /// Its value.
+    /// The current value.
     pub data: Data,
 }
 
 impl Snapshot {
-    /// By name.
+    /// Returns the families, sorted by name.
     pub fn families(&self) -> Values<'_, &'static str, Family> {
         self.families.values()
     }
 
-    /// What the series of this name and these attributes says.
+    /// Returns the value of the series with this name and these attribute values.
     pub fn value(&self, name: &str, labels: &[&str]) -> Option<&Data> {
         let labels = labels.iter().map(|label| Box::from(*label)).collect::<Labels>();
         Some(&self.families.get(name)?.points.get(&labels)?.data)
     }
 
-    /// With the series of volumes added up where there are more than 1,000 of them, unless `every_volume` is asked for.
+    /// Limits the number of series. With more than 1,000 volumes their series are summed, unless `every_volume` is set.
     #[must_use]
     pub fn bounded(mut self, every_volume: bool) -> Self {
         for family in self.families.values_mut() {
@@ -76,7 +77,7 @@ impl Snapshot {
 }
 
 impl Family {
-    /// The attributes of a series: name and value.
+    /// Returns a series' attributes as (name, value) pairs.
     pub fn attributes<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = (&'a str, &'a str)> {
         let names = self.definition.attributes.iter().filter(|name| !(self.without_volumes && **name == VOLUME));
         names.copied().zip(labels.iter().map(AsRef::as_ref))
@@ -89,7 +90,7 @@ impl Family {
             return;
         }
         self.without_volumes = true;
-        // One gauge for many volumes would be true of none.
+        // Gauges cannot be summed over volumes, so they are dropped.
         let all = std::mem::replace(&mut self.points, std::mem::take(&mut self.departed));
         for (labels, point) in all.into_iter().filter(|_| self.definition.kind != Kind::Gauge) {
             if let Some(labels) = self.definition.without_volume(&labels) {
@@ -99,7 +100,7 @@ impl Family {
     }
 }
 
-/// Adds a series to what was read so far.
+/// Adds a series to a snapshot that is being built.
 pub(super) fn insert(
     families: &mut BTreeMap<&'static str, Family>,
     definition: &'static Definition,
@@ -111,7 +112,7 @@ pub(super) fn insert(
     add(&mut families.entry(definition.name).or_insert_with(new).points, definition.kind, labels, point);
 }
 
-/// Adds a point to those of its attributes.
+/// Merges a point into the series with the same attributes. A gauge replaces the earlier value; other kinds are summed.
 pub(super) fn add(points: &mut BTreeMap<Labels, Point>, kind: Kind, labels: Labels, point: Point) {
     match points.entry(labels) {
         Entry::Vacant(free) => drop(free.insert(point)),

@@ -134,7 +134,7 @@ fn too_many_volumes_are_added_up_unless_they_are_asked_for() {
 #[test]
 fn the_sum_over_all_volumes_never_shrinks() {
     let registry = Registry::new();
-    // What each volume has read.
+    // The bytes that each volume has read.
     let volumes =
         Arc::new(std::sync::Mutex::new((0..1_100_i64).map(|volume| (volume, 2_u64)).collect::<BTreeMap<_, _>>()));
     let observed = Arc::clone(&volumes);

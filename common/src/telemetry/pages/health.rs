@@ -1,4 +1,4 @@
-//! Whether a process is well, as a list of things that can each be well or not.
+//! The health of a process, as a list of checks that each pass or fail.
 
 use serde::Serialize;
 use tonic::codegen::http::StatusCode;
@@ -6,46 +6,46 @@ use tonic::codegen::http::StatusCode;
 use super::Answer;
 use crate::telemetry::resource;
 
-/// The answer to "are you well?".
+/// The result of a health request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Health {
-    /// All that must be well.
+    /// The checks, all of which must pass.
     pub checks: Vec<Check>,
 }
 
-/// One thing that can be well or not.
+/// One health check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Check {
-    /// What, in a word or two.
+    /// What is checked, in a word or two.
     pub name: &'static str,
-    /// Whether it is.
+    /// Whether the check passes.
     pub well: bool,
-    /// What is the matter, or what there is.
+    /// The problem, or the current state if the check passes.
     pub says: String,
 }
 
 #[derive(Serialize)]
 struct Body<'a> {
     status: &'static str,
-    /// What the process says of itself.
+    /// The process's resource attributes.
     process: serde_json::Map<String, serde_json::Value>,
     checks: &'a [Check],
 }
 
 impl Health {
-    /// With one more thing.
+    /// Adds a check.
     #[must_use]
     pub fn check(mut self, name: &'static str, well: bool, says: impl Into<String>) -> Self {
         self.checks.push(Check { name, well, says: says.into() });
         self
     }
 
-    /// Whether all is.
+    /// Returns whether all checks pass.
     pub fn is_well(&self) -> bool {
         self.checks.iter().all(|check| check.well)
     }
 
-    /// JSON, and a status by which a load balancer or an orchestrator decides.
+    /// Returns the JSON response, with status 200 or 503 for load balancers and orchestrators.
     pub(super) fn answer(&self) -> Answer {
         let (word, status) =
             if self.is_well() { ("well", StatusCode::OK) } else { ("not well", StatusCode::SERVICE_UNAVAILABLE) };

@@ -1,7 +1,8 @@
-//! Plain HTTP on a port that speaks gRPC: `GET /metrics` for Prometheus, `GET /health` for load balancers and people.
+//! Plain HTTP on a gRPC port: `GET /metrics` for Prometheus, `GET /health` for load balancers and operators.
 //!
-//! Whoever does not begin as HTTP/2 does is answered here and never reaches the gRPC server. One request a connection, a
-//! bounded head, a bounded time, and a bounded number at a time, so that a scraper gone wild costs next to nothing.
+//! A connection that does not start with the HTTP/2 preface is served here and never reaches the gRPC server. Each
+//! connection gets one request, and header size, duration and concurrency are bounded, so that a runaway scraper costs
+//! almost nothing.
 
 mod health;
 mod request;
@@ -26,14 +27,14 @@ use super::{
 pub use health::{Check, Health};
 use request::{Page, Refusal, Request};
 
-/// Requests that are answered at a time: a few scrapers and probes.
+/// Maximum number of concurrent `/metrics` requests.
 const AT_ONCE: usize = 16;
-/// For a request to come and its answer to be taken. Scrapers give up after 10 s.
+/// Timeout for receiving a request and sending its response. Scrapers give up after 10 s.
 const TIME: Duration = Duration::from_secs(10);
-/// What is read of a request that is refused before all of it has come, so that its sender reads the answer first.
+/// Bytes drained from a request that was refused before it arrived in full, so that the client can read the response.
 const LEFT_OVER: u64 = 64 << 10;
 
-/// What a port shows. Clones are the same.
+/// The HTTP pages of a port. Clones share their state.
 #[derive(Clone)]
 pub struct Pages {
     health: Arc<dyn Fn() -> Health + Send + Sync>,
@@ -46,29 +47,30 @@ impl fmt::Debug for Pages {
     }
 }
 
-/// An answer before it is written.
+/// An HTTP response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Answer {
-    /// Of HTTP.
+    /// The status code.
     pub status: StatusCode,
-    /// What the body is.
+    /// The `Content-Type` of the body.
     pub content_type: &'static str,
-    /// All of it.
+    /// The complete body.
     pub body: String,
 }
 
 impl Pages {
-    /// `health` is asked for each request. It must not wait.
+    /// Creates the pages. `health` is called for each health request and must not block.
     pub fn new(health: impl Fn() -> Health + Send + Sync + 'static) -> Self {
         Self { health: Arc::new(health), places: Arc::new(Semaphore::new(AT_ONCE)) }
     }
 
-    /// `/health`, for a port whose server speaks HTTP itself.
+    /// Returns the response to `/health`, for a port that has its own HTTP server.
     pub fn health(&self) -> Answer {
         (self.health)().answer()
     }
 
-    /// `/metrics`, for the same. `accept` is what the request says of the texts that it takes.
+    /// Returns the response to `/metrics`, for a port that has its own HTTP server. `accept` is the request's `Accept`
+    /// header.
     pub async fn metrics(&self, accept: &str) -> Answer {
         self.measured(Format::accepted(accept)).await
     }
@@ -77,16 +79,16 @@ impl Pages {
         let Ok(_place) = self.places.try_acquire() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "too many requests at a time");
         };
-        // With many series this takes a moment, which the port's other requests shall not wait for.
+        // Rendering many series takes a while, and must not block the port's other requests.
         match tokio::task::spawn_blocking(move || metrics(format)).await {
             Ok(body) => Answer { status: StatusCode::OK, content_type: format.content_type(), body },
             Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         }
     }
 
-    /// Answers one request, whose first bytes were read already, and closes the connection.
+    /// Serves one request, whose first bytes (`begun`) were already read, and closes the connection.
     pub(crate) async fn serve(&self, stream: impl AsyncRead + AsyncWrite + Unpin, begun: Vec<u8>) {
-        // Whoever is too slow, or gone, has no answer; nobody else waits for it.
+        // A client that is too slow or has disconnected gets no response.
         drop(tokio::time::timeout(TIME, self.answer(stream, begun)).await);
     }
 
@@ -117,7 +119,7 @@ impl Pages {
         }
         stream.write_all(reply.as_bytes()).await?;
         stream.shutdown().await?;
-        // Closing with bytes unread would take the answer back.
+        // Closing with unread bytes would reset the connection and discard the response.
         tokio::io::copy(&mut stream.take(LEFT_OVER), &mut tokio::io::sink()).await?;
         Ok(())
     }

@@ -1,13 +1,13 @@
-//! What is asked for: a pure reading of the head of an HTTP/1 request.
+//! Parses the head of an HTTP/1 request. Pure.
 
 use crate::telemetry::metrics::openmetrics::Format;
 
-/// Bytes of a head. Proxies and browsers send one or two thousand.
+/// Maximum size of a request head. Proxies and browsers send 1 to 2 KB.
 const MOST_BYTES: usize = 8 << 10;
-/// Lines of a head.
+/// Maximum number of headers.
 const MOST_HEADERS: usize = 64;
 
-/// A page that there is.
+/// A page that can be requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Page {
     Metrics,
@@ -18,11 +18,11 @@ pub(super) enum Page {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Request {
     pub(super) page: Page,
-    /// In which text it wants metrics.
+    /// The metrics format that the client accepts.
     pub(super) format: Format,
 }
 
-/// Why there is nothing to show.
+/// Why a request is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Refusal {
     Unreadable,
@@ -31,7 +31,7 @@ pub(super) enum Refusal {
     NotGet,
 }
 
-/// None as long as more has to come.
+/// Parses a request head. Returns `None` if it is still incomplete.
 pub(super) fn parse(head: &[u8]) -> Result<Option<Request>, Refusal> {
     let mut headers = [httparse::EMPTY_HEADER; MOST_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
@@ -55,7 +55,7 @@ pub(super) fn parse(head: &[u8]) -> Result<Option<Request>, Refusal> {
     Ok(Some(Request { page, format }))
 }
 
-/// Without the query, and without the host that a proxy puts before it.
+/// Returns the path of a request target, without the query and without the scheme and host that a proxy prepends.
 fn path(target: &str) -> &str {
     let target = target.split(['?', '#']).next().unwrap_or_default();
     match target.strip_prefix("http://") {

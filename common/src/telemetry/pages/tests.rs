@@ -18,7 +18,7 @@ fn pages() -> Pages {
     Pages::new(|| Health::default().check("disk", WELL.load(Relaxed), "as good as \"new\""))
 }
 
-/// A port that shows pages, and whatever speaks HTTP/2 there.
+/// Starts a port that serves pages. Returns its address and a receiver of its HTTP/2 connections.
 async fn port(limits: ConnectionLimits) -> (SocketAddr, tokio::sync::mpsc::Receiver<Guarded>) {
     let (listener, address) = listening().await;
     let mut incoming = incoming_within(listener, limits).with_pages(pages());
@@ -96,11 +96,11 @@ async fn what_there_is_not_is_refused_and_the_answer_arrives_before_the_end() {
 #[tokio::test]
 async fn readers_of_pages_hold_places_only_while_they_are_answered() {
     let (address, _spoken) = port(ConnectionLimits { connections: 1, greeting: Duration::from_millis(50) }).await;
-    // Says nothing, and is ended.
+    // A client that sends nothing is disconnected.
     let mut silent = TcpStream::connect(address).await.unwrap();
     assert_eq!(silent.read(&mut [0; 1]).await.unwrap(), 0);
     for _ in 0..3 {
-        // The place is free a moment after the client has read the end. Until then a connection is closed or reset.
+        // The slot is freed shortly after the client has read EOF. Until then new connections are closed or reset.
         while try_to_ask(address, "GET /health HTTP/1.1\r\n\r\n").await.unwrap_or_default().is_empty() {}
     }
 }

@@ -1,4 +1,4 @@
-//! Requests that this process sends.
+//! Metrics and tracing for outgoing gRPC calls.
 
 use std::task::{Context as TaskContext, Poll};
 
@@ -10,13 +10,13 @@ use tonic::{
 use super::{CALLED, attributes, context, method, of, status};
 use crate::telemetry::trace::{Context, Kind, Started};
 
-/// A channel whose calls are measured, and tell the server which trace they belong to: the one named in their metadata, or else
-/// that of the running task.
+/// A channel that measures its calls and propagates the trace context: the one in the call's metadata, or else the
+/// current task's.
 #[derive(Clone, Debug)]
 pub struct Calling<S>(S);
 
 impl<S> Calling<S> {
-    /// Over this channel.
+    /// Wraps `channel`.
     pub const fn new(channel: S) -> Self {
         Self(channel)
     }

@@ -1,7 +1,7 @@
-//! Each gRPC call, on both sides: how long it took and how it ended, and its span.
+//! Instruments gRPC calls on both sides with their duration, status code and span.
 //!
-//! A server takes [`ServerLayer`], a client [`Calling`]; the context of the trace travels between them in the metadata. A call is
-//! measured until its answer begins, so of a stream it says how long it took to open.
+//! A server uses [`ServerLayer`] and a client [`Calling`]; the trace context travels between them in the metadata. A
+//! call is timed until its response begins, so for a stream the metric is the time to open it.
 
 mod client;
 mod server;
@@ -26,7 +26,7 @@ crate::instruments! {
     CALLED: Durations = "rpc.client.call.duration", "s", ["rpc.system.name", "rpc.method", "rpc.response.status_code"];
 }
 
-/// What the conventions call a method that is not known here.
+/// The method name that the semantic conventions prescribe for unknown methods.
 const UNKNOWN_METHOD: &str = "_OTHER";
 
 fn of(instrument: &'static super::metrics::Instrument<Durations, 3>, method: &str, code: Code) -> Durations {
@@ -35,7 +35,7 @@ fn of(instrument: &'static super::metrics::Instrument<Durations, 3>, method: &st
     instrument.shared([&"grpc", &method, &name(code)])
 }
 
-/// `/pflex.v1.Admin/CreateVolume` without its first slash.
+/// Returns the method name of a path such as `/pflex.v1.Admin/CreateVolume`: the path without its leading slash.
 fn method(path: &str) -> &str {
     path.trim_start_matches('/')
 }
@@ -44,7 +44,8 @@ fn context(headers: &HeaderMap<HeaderValue>) -> Option<Context> {
     headers.get(Context::HEADER)?.to_str().ok()?.parse().ok()
 }
 
-/// Only an answer without a body has its status among the headers; whatever else begins has not failed yet.
+/// Returns the gRPC status in the response headers. Only a response without a body has one there; any other counts as
+/// OK so far.
 fn status(headers: &HeaderMap<HeaderValue>) -> (Code, String) {
     Status::from_header_map(headers)
         .map_or((Code::Ok, String::new()), |status| (status.code(), status.message().to_owned()))
@@ -58,7 +59,7 @@ fn attributes(method: &str, code: Code) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// As the conventions write it.
+/// Returns the status code's name in the semantic conventions.
 const fn name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

@@ -1,4 +1,4 @@
-//! Requests that this process answers.
+//! Metrics and tracing for incoming gRPC calls.
 
 use std::{
     task::{Context as TaskContext, Poll},
@@ -19,8 +19,8 @@ use crate::telemetry::trace::Started;
 pub struct ServerLayer(Option<Duration>);
 
 impl ServerLayer {
-    /// Ends a request whose answer has not begun after so long, and says so. With tonic's own `timeout` that looks like a
-    /// caller who gave up, to both sides.
+    /// Returns a layer that also fails a request with `DEADLINE_EXCEEDED` if its response has not begun within `most`.
+    /// With tonic's own `timeout`, both sides would see a cancellation by the caller instead.
     pub const fn within(most: Duration) -> Self {
         Self(Some(most))
     }
@@ -34,7 +34,7 @@ impl<S> Layer<S> for ServerLayer {
     }
 }
 
-/// A service that is measured.
+/// A service wrapped by `ServerLayer`.
 #[derive(Clone, Debug)]
 pub struct Answering<S>(S, Option<Duration>);
 
@@ -71,7 +71,7 @@ where
     }
 }
 
-/// A request that is being answered. Who gives up on it drops it.
+/// An in-flight request, recorded when dropped. If it is dropped without a status, the caller has cancelled it.
 struct Call {
     span: Started,
     method: String,
@@ -94,7 +94,7 @@ impl Drop for Call {
     }
 }
 
-/// By the conventions, what a caller did wrong is no failure of who tells him.
+/// Returns whether a code counts as a server error. By the semantic conventions, a caller's mistake does not.
 const fn is_failure(code: Code) -> bool {
     match code {
         Code::Unknown
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use crate::telemetry::metrics::{Data, REGISTRY};
 
-    /// Answers nobody.
+    /// A service that never responds.
     struct Silent;
 
     impl Service<http::Request<()>> for Silent {

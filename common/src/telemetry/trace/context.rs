@@ -1,4 +1,4 @@
-//! What travels of a trace: W3C Trace Context, <https://www.w3.org/TR/trace-context/>.
+//! Trace context propagation by W3C Trace Context, <https://www.w3.org/TR/trace-context/>.
 
 use std::{fmt, str::FromStr};
 
@@ -8,11 +8,11 @@ use rand::RngExt as _;
 use super::span;
 
 tokio::task_local! {
-    /// The span that the running task works for, if it is known.
+    /// The current task's span, if it has one.
     static CURRENT: Option<Context>;
 }
 
-/// A span as others know it: the trace it belongs to, itself, and whether the trace was chosen to be sent.
+/// The propagated identity of a span: its trace id, its span id, and whether the trace is sampled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Context {
     trace: u128,
@@ -20,31 +20,31 @@ pub struct Context {
     sampled: bool,
 }
 
-/// What a store of traces is asked for.
+/// The id of a trace, by which it is looked up in a tracing backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TraceId(u128);
 
-/// Text that is no trace context.
+/// The error for text that is not a valid `traceparent`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this is no `traceparent`")]
 pub struct ParseContextError;
 
 impl Context {
-    /// The header, and the key of gRPC metadata.
+    /// The name of the HTTP header and of the gRPC metadata key.
     pub const HEADER: &str = "traceparent";
 
-    /// The first span of a new trace, which is sampled by the ratio that is set.
+    /// Returns the root span of a new trace, sampled at the configured ratio.
     pub fn root() -> Self {
         let trace = rand::rng().random::<u128>().max(1);
         Self { trace, span: new_span(), sampled: span::samples(trace, None) }
     }
 
-    /// A span whose ids are known. It is not sampled.
+    /// Returns an unsampled context with the given ids.
     pub fn of(trace: u128, span: u64) -> Self {
         Self { trace: trace.max(1), span: span.max(1), sampled: false }
     }
 
-    /// The span of a request that came with this context, or with none.
+    /// Returns the context for serving a request: a child of `parent`, or a new root if the request carried none.
     pub fn arrived(parent: Option<Self>) -> Self {
         parent.map_or_else(Self::root, |parent| Self {
             sampled: span::samples(parent.trace, Some(parent.sampled)),
@@ -52,34 +52,34 @@ impl Context {
         })
     }
 
-    /// A part of this span.
+    /// Returns the context of a new child span.
     #[must_use]
     pub fn child(self) -> Self {
         Self { span: new_span(), ..self }
     }
 
-    /// The same, to be sent in any case.
+    /// Returns this context marked as sampled.
     #[must_use]
     pub const fn chosen(self) -> Self {
         Self { sampled: true, ..self }
     }
 
-    /// Its trace.
+    /// Returns the trace id.
     pub const fn trace(self) -> TraceId {
         TraceId(self.trace)
     }
 
-    /// Itself, within the trace.
+    /// Returns the span id.
     pub const fn span(self) -> u64 {
         self.span
     }
 
-    /// Whether its trace was chosen when it began.
+    /// Returns whether the trace is sampled.
     pub const fn is_sampled(self) -> bool {
         self.sampled
     }
 
-    /// For a header of fixed size: trace (16 bytes, big-endian), span (8), flags (1: sampled).
+    /// Encodes the context for a fixed-size header: trace id (16 bytes, big-endian), span id (8), flags (1: sampled).
     pub fn to_bytes(self) -> TraceBytes {
         let mut bytes = TraceBytes::default();
         bytes[..16].copy_from_slice(&self.trace.to_be_bytes());
@@ -88,7 +88,7 @@ impl Context {
         bytes
     }
 
-    /// What [`to_bytes`](Self::to_bytes) made; none if there is no trace in it.
+    /// Decodes the output of [`to_bytes`](Self::to_bytes); `None` if the trace or span id is zero.
     pub fn from_bytes(bytes: &TraceBytes) -> Option<Self> {
         let (trace, rest) = bytes.split_first_chunk::<16>()?;
         let (span, flags) = rest.split_first_chunk::<8>()?;
@@ -96,22 +96,22 @@ impl Context {
         (trace != 0 && span != 0).then_some(Self { trace, span, sampled: flags[0] & 1 == 1 })
     }
 
-    /// The span that the running task works for.
+    /// Returns the current task's context.
     pub fn current() -> Option<Self> {
         CURRENT.try_with(|context| *context).ok().flatten()
     }
 
-    /// `work`, for this span. Tasks that it spawns are not included.
+    /// Runs `work` with this as the current context. Tasks that it spawns do not inherit the context.
     pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> + use<F> {
         Self::scope_of(Some(self), work)
     }
 
-    /// The same for a span that there may not be.
+    /// Like `scope`, for an optional context.
     pub fn scope_of<F: Future>(context: Option<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
         CURRENT.scope(context, work)
     }
 
-    /// `work` that does not wait, for this span.
+    /// Runs synchronous `work` with this as the current context.
     pub fn scope_now<T>(self, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Some(self), work)
     }
@@ -121,14 +121,14 @@ fn new_span() -> u64 {
     rand::rng().random::<u64>().max(1)
 }
 
-/// As it is sent.
+/// Formats the context as a `traceparent` value.
 impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "00-{:032x}-{:016x}-{:02x}", self.trace, self.span, u8::from(self.sampled))
     }
 }
 
-/// As it comes. Later versions may have more behind what this one knows.
+/// Parses a `traceparent` value. Versions after 00 may have further fields, which are ignored.
 impl FromStr for Context {
     type Err = ParseContextError;
 
@@ -145,7 +145,7 @@ impl FromStr for Context {
     }
 }
 
-/// Lower case alone, by the recommendation, and no sign.
+/// Parses hexadecimal digits: lower case only, as the W3C recommendation requires, and no sign.
 fn hexadecimal(digits: &str) -> Option<u128> {
     let lower = digits.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
     u128::from_str_radix(digits, 16).ok().filter(|_| lower)

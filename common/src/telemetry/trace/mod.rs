@@ -1,13 +1,13 @@
-//! Traces: which request causes which other one, and how long each part took.
+//! Distributed tracing: which request causes which, and how long each part took.
 //!
-//! [`Context`] is what travels: through gRPC metadata, the data plane's header, and from task to task. A [`Started`] span is a
-//! few numbers until it ends; only then is it decided whether anybody wants it ([`is_wanted`]): because its trace was sampled,
-//! or because it was slow or failed. So a span that nobody wants costs two looks at the clock and no memory, and a slow request
-//! can be looked into though nobody expected it. Parts whose times are known only later, such as the steps of the Raft log, are
-//! sent [`finished`].
+//! A [`Context`] is propagated through gRPC metadata, through the data plane's frame header, and from task to task. A
+//! [`Started`] span is only a few numbers until it ends. Only then is it decided whether to export it ([`is_wanted`]):
+//! if its trace was sampled, or it was slow or failed. So an unexported span costs two clock reads and no allocation,
+//! and an unexpectedly slow request can still be investigated. Spans whose times are known only afterwards, such as the
+//! steps of the Raft log, are submitted with [`finished`].
 //!
-//! Spans of the `tracing` crate are not exported: they are decided on when they begin, and cost a microsecond though nobody
-//! wants them.
+//! Spans of the `tracing` crate are not exported: they must be sampled when they begin, and cost a microsecond even if
+//! unsampled.
 
 mod context;
 mod sampler;

@@ -1,14 +1,14 @@
-//! Which traces are sent from the start, by the names of `OTEL_TRACES_SAMPLER`.
+//! Head sampling of traces, configured by the sampler names of `OTEL_TRACES_SAMPLER`.
 
-/// Of traces that nobody else has decided on. One in a hundred shows where time goes, and costs nothing to speak of.
+/// The default sampling ratio for new traces. One in a hundred shows where time goes at negligible cost.
 const RATIO: f64 = 0.01;
 
-/// See the module.
+/// Decides which traces are sampled.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Sampler {
-    /// The part of all traces that is sent.
+    /// The fraction of traces that is sampled.
     ratio: f64,
-    /// Whether the word of who began the trace holds.
+    /// Whether the parent's sampling decision takes precedence.
     follows_parent: bool,
 }
 
@@ -19,7 +19,8 @@ impl Default for Sampler {
 }
 
 impl Sampler {
-    /// By name and argument; none if there is no such name. The default is `parentbased_traceidratio`.
+    /// Returns the sampler with this name and ratio; `None` if the name is unknown. The default is
+    /// `parentbased_traceidratio`.
     pub fn named(name: Option<&str>, ratio: Option<f64>) -> Option<Self> {
         let follows_parent = name.is_none_or(|name| name.starts_with("parentbased_"));
         let ratio = match name.map(|name| name.trim_start_matches("parentbased_")) {
@@ -33,11 +34,12 @@ impl Sampler {
         Some(Self { ratio, follows_parent })
     }
 
-    /// Whether to send a trace. All processes decide alike, because the id decides.
+    /// Returns whether to sample a trace. The decision is derived from the trace id, so all processes agree.
     pub(super) fn samples(self, trace: u128, parent: Option<bool>) -> bool {
         match parent {
             Some(sampled) if self.follows_parent => sampled,
-            // The lower half is random by the recommendation. All of it are all, though rounding says otherwise.
+            // The id's lower half is random by the W3C recommendation. Ratio 1 is a special case, because rounding
+            // would miss some ids.
             Some(_) | None => self.ratio >= 1.0 || (((trace as u64) >> 1) as f64) < self.ratio * (1_u64 << 63) as f64,
         }
     }

@@ -1,4 +1,4 @@
-//! A span from its start to the exporter's queue, if anybody wants it.
+//! The life cycle of a span, from its start to the exporter's queue.
 
 use std::{
     borrow::Cow,
@@ -15,35 +15,35 @@ use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 use super::{Context, Sampler};
 use crate::telemetry::export::Queue;
 
-/// Where wanted spans go; unset as long as there is no collector for them.
+/// The destination of exported spans; unset if there is no collector for traces.
 static SINK: OnceLock<Sink> = OnceLock::new();
 
-/// See [`SINK`].
+/// The exporter's span queue, and the rules for which spans go into it.
 pub(in crate::telemetry) struct Sink {
     pub(in crate::telemetry) spans: Arc<Queue<SpanData>>,
     pub(in crate::telemetry) sampler: Sampler,
-    /// Spans that took at least so long are always wanted.
+    /// Spans that took at least this long are always exported.
     pub(in crate::telemetry) slow: Duration,
 }
 
-/// From now on spans are sent. A second call changes nothing.
+/// Enables span export. A second call has no effect.
 pub(in crate::telemetry) fn begin(sink: Sink) {
     drop(SINK.set(sink));
 }
 
-/// Whether a new trace is sent from the start.
+/// Returns whether a trace is sampled, given its parent's decision if there is one.
 pub(super) fn samples(trace: u128, parent: Option<bool>) -> bool {
-    // Without a collector of its own a process still passes on what was decided elsewhere.
+    // A process without a collector still propagates the parent's decision.
     SINK.get().map_or(parent == Some(true), |sink| sink.sampler.samples(trace, parent))
 }
 
-/// Whether spans are sent from here at all.
+/// Returns whether this process exports spans.
 pub fn is_on() -> bool {
     SINK.get().is_some()
 }
 
-/// Whether a span would be sent: its trace was sampled, it took long, or it failed. To be asked before anything is allocated
-/// for it.
+/// Returns whether a span would be exported: its trace is sampled, or it was slow, or it failed. Check this before
+/// allocating anything for the span.
 pub fn is_wanted(context: Context, took: Duration, failed: bool) -> bool {
     SINK.get().is_some_and(|sink| context.is_sampled() || failed || took >= sink.slow)
 }
@@ -51,36 +51,37 @@ pub fn is_wanted(context: Context, took: Duration, failed: bool) -> bool {
 /// Which side of a call a span is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// It answers a request.
+    /// The span serves a request.
     Server,
-    /// It waits for an answer.
+    /// The span waits for the response to an outgoing request.
     Client,
-    /// Neither.
+    /// The span is local work.
     Internal,
 }
 
 /// A span whose times are known.
 #[derive(Clone, Debug)]
 pub struct Finished {
-    /// Itself.
+    /// The span's own context.
     pub context: Context,
-    /// Which span it is a part of; none if it began the trace.
+    /// The parent span; `None` for the root of a trace.
     pub parent: Option<Context>,
-    /// What was done; a few different ones only. What it was done to is an attribute.
+    /// The operation, from a small set of names. Its target belongs in an attribute.
     pub name: Cow<'static, str>,
-    /// Which side it is.
+    /// The span's kind.
     pub kind: Kind,
-    /// When it began.
+    /// The start time.
     pub began: Instant,
-    /// How long it took.
+    /// The duration.
     pub took: Duration,
-    /// Why it failed, if it did.
+    /// The error message, if the operation failed.
     pub failure: Option<String>,
-    /// What else there is to say.
+    /// Further attributes, as (name, value) pairs.
     pub attributes: Vec<(&'static str, String)>,
 }
 
-/// Sends a span if it is wanted. Never waits: if the exporter is behind, the span is dropped and counted.
+/// Queues a span for export if `is_wanted` says so. Never blocks: if the exporter is behind, the span is dropped and
+/// counted.
 pub fn finished(span: Finished) {
     let Some(sink) = SINK.get() else { return };
     if is_wanted(span.context, span.took, span.failure.is_some()) {
@@ -98,42 +99,43 @@ pub struct Started {
 }
 
 impl Started {
-    /// One that answers a request which came with this context, or with none.
+    /// Starts a server span for a request that carried the context `parent`, if any.
     pub fn server(parent: Option<Context>) -> Self {
         Self::server_since(parent, Instant::now())
     }
 
-    /// The same for a request that came at a moment which the caller has noted.
+    /// Like `server`, for a request that arrived at `at`.
     pub fn server_since(parent: Option<Context>, at: Instant) -> Self {
         Self { context: Context::arrived(parent), parent, kind: Kind::Server, at }
     }
 
-    /// A part of another span: a call to somebody else, or work of its own.
+    /// Starts a child span of `parent`, for an outgoing call or for local work.
     pub fn within(parent: Context, kind: Kind) -> Self {
         Self { context: parent.child(), parent: Some(parent), kind, at: Instant::now() }
     }
 
-    /// The same, or the first of a trace if there is no other.
+    /// Starts a child span of `parent`, or the root of a new trace if there is none.
     pub fn within_or_first(parent: Option<Context>, kind: Kind) -> Self {
         parent.map_or_else(|| Self { kind, ..Self::first(Context::root()) }, |parent| Self::within(parent, kind))
     }
 
-    /// The first of a trace.
+    /// Starts the root span of a trace.
     pub fn first(context: Context) -> Self {
         Self { context, parent: None, kind: Kind::Internal, at: Instant::now() }
     }
 
-    /// To be passed on.
+    /// Returns the span's context, for propagation.
     pub const fn context(&self) -> Context {
         self.context
     }
 
-    /// How long it has taken.
+    /// Returns the time since the span started.
     pub fn elapsed(&self) -> Duration {
         self.at.elapsed()
     }
 
-    /// It has ended, well or with a failure. Name and attributes are only asked for if somebody wants them.
+    /// Ends the span, with the error message if it failed. `describe` supplies the name and attributes, and is called
+    /// only for export.
     pub fn end<N: Into<Cow<'static, str>>>(
         self,
         failure: Option<String>,
@@ -143,7 +145,7 @@ impl Started {
         self.end_after(took, failure, describe);
     }
 
-    /// The same, after a time that the caller has measured.
+    /// Like `end`, with a duration that the caller has measured.
     pub fn end_after<N: Into<Cow<'static, str>>>(
         self,
         took: Duration,
