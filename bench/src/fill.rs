@@ -1,4 +1,4 @@
-//! Many pools and many volumes: what creating them costs.
+//! Measures the cost of creating many pools and volumes.
 
 use std::{
     sync::{
@@ -32,10 +32,10 @@ pub(crate) struct FillArgs {
     pgs: u32,
     #[arg(long, default_value_t = 64)]
     clients: u32,
-    /// Of the new pools.
+    /// The protection domain of the new pools.
     #[arg(long, default_value = "default")]
     domain: String,
-    /// Where the volumes go: a pool needs devices for that, and the new ones have none.
+    /// The pool for the volumes. It must have devices, which the new pools do not.
     #[arg(long, default_value = "default")]
     pool: String,
 }
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: &FillArgs, at: Vec<Endpoint>) -> anyhow::Result<St
     Ok(json!({ "pools": pools, "volumes": volumes.summary(took) }).to_string())
 }
 
-/// Has the clients do `make` for every number below `count`.
+/// Runs `make` for every number below `count`, spread over the clients. Returns the latencies and the total time.
 async fn share_out<F, Fut>(
     clients: &[MdmClient],
     args: &FillArgs,

@@ -1,8 +1,8 @@
-//! What the death of a leader costs: the longest time in which no write was acknowledged, whoever asked.
+//! Measures the cost of a leader's death: the longest time in which no client's write was acknowledged.
 //!
 //! The script kills the leader while this runs. Clients start at different members; each has its own connections and
-//! finds its own way to the new leader, as a cluster's components would. They pause between their writes: a machine at its
-//! limit has gaps of its own.
+//! finds the new leader by itself, as a cluster's components would. They pause between writes, because a saturated
+//! machine has gaps of its own.
 
 use std::{
     sync::{Arc, Mutex},
@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use crate::{LoadArgs, target::Client};
 
-/// Between two writes of a client; far below any gap that matters.
+/// Delay between a client's writes, far below any gap that matters.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// Acknowledged writes of all clients together.

@@ -1,10 +1,10 @@
-//! How long operations took.
+//! Latency samples and their percentiles.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// Every operation's time, in microseconds: a run has some hundred thousand, so nothing needs to be rounded away.
+/// The latency of every operation, in microseconds. A run has a few hundred thousand, so no histogram is needed.
 #[derive(Default)]
 pub(crate) struct Latencies(Vec<u32>);
 
@@ -21,7 +21,7 @@ impl Latencies {
         self.0.len()
     }
 
-    /// Operations a second and percentiles.
+    /// Returns operations per second and latency percentiles as JSON.
     pub(crate) fn summary(mut self, wall: Duration) -> Value {
         self.0.sort_unstable();
         json!({
@@ -33,7 +33,7 @@ impl Latencies {
         })
     }
 
-    /// Of the sorted times.
+    /// Returns a percentile. The samples must be sorted.
     fn percentile(&self, percent: usize) -> Option<u32> {
         self.0.get((self.0.len() * percent / 100).min(self.0.len().saturating_sub(1))).copied()
     }

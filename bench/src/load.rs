@@ -1,4 +1,4 @@
-//! A closed loop: so many clients, each with one operation in flight, for so long.
+//! Closed-loop load: a number of clients, each with one operation in flight, for a fixed time.
 
 use std::{
     sync::Arc,
@@ -12,7 +12,7 @@ use tokio::{sync::Barrier, task::JoinSet};
 
 use crate::{LoadArgs, latency::Latencies, target::Client};
 
-/// Not measured: connections, sessions and caches come up.
+/// Unmeasured time in which connections, sessions and caches warm up.
 const WARM_UP: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ pub(crate) async fn run(kind: Kind, args: &LoadArgs, at: Vec<Endpoint>) -> anyho
     Ok(line.to_string())
 }
 
-/// One client's measured operations: those that began and ended within `duration`.
+/// Runs one client, and returns the latencies of the operations that began and ended within `duration`.
 async fn measure(mut client: Client, kind: Kind, duration: Duration) -> anyhow::Result<Latencies> {
     let begin = Instant::now() + WARM_UP;
     let end = begin + duration;

@@ -1,11 +1,11 @@
-//! `bench-mdm`: load on a group of metadata managers, or the same load on etcd.
+//! `bench-mdm`: generates load on a Raft group of metadata managers, or the same load on etcd.
 //!
-//! It starts no process and kills none: `scripts/bench-mdm.sh` does, and calls this for each figure. Every command prints
-//! one JSON object on one line.
+//! It neither starts nor kills processes: `scripts/bench-mdm.sh` does, and calls this program for each figure. Every
+//! command prints one JSON object on one line.
 //!
-//! Reading order: `target` (what an operation is, on either system), `load` (clients that each have one operation in
-//! flight), `latency`, `gap` (what a leader's death costs), `fill` (many objects), `fleet` (many servers and clients that
-//! beat and renew).
+//! Reading order: `target` (the operations on either system), `load` (clients that each have one operation in flight),
+//! `latency`, `gap` (the cost of a leader's death), `fill` (many objects), `fleet` (many servers and clients that send
+//! heartbeats and renew tokens).
 
 mod fill;
 mod fleet;
@@ -37,25 +37,25 @@ struct Args {
 /// Which system is measured.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 enum System {
-    /// This one.
+    /// pflex's metadata managers.
     Pflex,
-    /// Its peer.
+    /// etcd, for comparison.
     Etcd,
 }
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Durable writes: a volume is renamed, a key put.
+    /// Durable writes: renames a volume, or puts a key.
     Writes(LoadArgs),
-    /// Linearizable reads of one volume, one key.
+    /// Linearizable reads of one volume or one key.
     Reads(LoadArgs),
-    /// Health checks, which do nothing: the most calls that gRPC carries between these clients and servers.
+    /// No-op health checks, which measure the maximum gRPC call rate between these clients and servers.
     Empty(LoadArgs),
     /// Writes for a while and prints the longest time between two acknowledgements.
     Gap(LoadArgs),
-    /// Makes pools and volumes, as fast as it goes.
+    /// Creates pools and volumes as fast as possible.
     Fill(fill::FillArgs),
-    /// Simulated storage servers and clients that beat, report, watch the map and renew tokens.
+    /// Simulated storage servers and clients that send heartbeats and health reports, watch the map and renew tokens.
     Fleet(fleet::FleetArgs),
 }
 
@@ -63,7 +63,7 @@ enum Command {
 struct LoadArgs {
     #[arg(long)]
     system: System,
-    /// Each has a connection of its own and one operation in flight.
+    /// Number of clients, each with its own connection and one operation in flight.
     #[arg(long, default_value_t = 1)]
     clients: u32,
     #[arg(long, default_value_t = 8)]

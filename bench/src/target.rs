@@ -1,8 +1,8 @@
-//! One client of either system, and the two operations that are compared: a small durable write, and a linearizable read
+//! A client of either system, and the two operations that are compared: a small durable write, and a linearizable read
 //! of one object by name.
 //!
-//! The write of ours renames a volume, back and forth: it is validated, ordered exactly once, audited and told to
-//! watchers. The peer's puts a key with a value of about the same size. Neither makes the state grow.
+//! On pflex the write renames a volume back and forth: it is validated, ordered exactly once, audited and sent to
+//! watchers. On etcd it puts a key with a value of about the same size. Neither makes the state grow.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::System;
 
-/// What etcd's API has.
+/// The generated client for etcd's API.
 #[allow(missing_docs, unreachable_pub, reason = "generated")]
 mod etcd {
     tonic::include_proto!("etcdserverpb");
@@ -27,10 +27,10 @@ use etcd::{PutRequest, RangeRequest, kv_client::KvClient};
 
 /// Attempts are short, so that a client whose member died asks another one soon.
 const PATIENCE: Patience = Patience { deadline: Duration::from_secs(20), attempt: Duration::from_millis(1_000) };
-/// The same for the peer.
+/// Timeout for one attempt on etcd, the same as on pflex.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
 const PAUSE: Duration = Duration::from_millis(20);
-/// Bytes in a value of the peer; a volume's row has about as many.
+/// Size of an etcd value, about that of a volume's row.
 const VALUE: usize = 64;
 
 pub(crate) enum Client {
@@ -39,7 +39,7 @@ pub(crate) enum Client {
 }
 
 impl Client {
-    /// Connects client number `n` and makes the object that it works on.
+    /// Connects client number `n` and creates the object that it works on.
     pub(crate) async fn open(system: System, at: &[Endpoint], n: u32) -> anyhow::Result<Self> {
         let mut client = match system {
             System::Pflex => {
@@ -57,7 +57,7 @@ impl Client {
         Ok(client)
     }
 
-    /// A write, until it is acknowledged.
+    /// Performs one write, retrying until it is acknowledged.
     pub(crate) async fn write(&mut self) -> anyhow::Result<()> {
         match self {
             Self::Pflex { client, names, turn } => {
@@ -83,7 +83,7 @@ impl Client {
         Ok(())
     }
 
-    /// A call that touches no state, to the member that takes this client's writes.
+    /// Makes a call that touches no state, to the member that takes this client's writes.
     pub(crate) async fn empty_call(&mut self) -> anyhow::Result<()> {
         let check = HealthCheckRequest::default;
         match self {
@@ -98,7 +98,7 @@ impl Client {
         }
     }
 
-    /// A linearizable read, until it is answered.
+    /// Performs one linearizable read, retrying until it is answered.
     pub(crate) async fn read(&mut self) -> anyhow::Result<()> {
         match self {
             Self::Pflex { client, names, turn } => {
@@ -124,7 +124,7 @@ impl Client {
     }
 }
 
-/// The volume of these two names, made if it is not there from an earlier run; returns which it has now.
+/// Creates the volume unless an earlier run left it under one of the two names. Returns its current name.
 async fn make_volume(client: &MdmClient, names: &[String; 2]) -> anyhow::Result<String> {
     for name in names {
         let list = |connection| {
@@ -149,7 +149,7 @@ async fn make_volume(client: &MdmClient, names: &[String; 2]) -> anyhow::Result<
     Ok(names[0].clone())
 }
 
-/// Asks one member until it fails, then the next.
+/// Calls the current etcd member, moving on to the next one after each failure, until the deadline.
 async fn retry<F, Fut>(members: &[Channel], turn: &mut usize, call: F) -> anyhow::Result<()>
 where
     F: Fn(Channel) -> Fut,

@@ -1,8 +1,8 @@
-//! The life of a ublk device, through `libublk`, in the order of the kernel's `Documentation/block/ublk.rst`.
+//! The life cycle of a ublk device, through `libublk`, in the order of the kernel's `Documentation/block/ublk.rst`.
 //!
-//! The main thread sends the control commands: ADD_DEV, SET_PARAMS, START_DEV, and in the end STOP_DEV and DEL_DEV. The queue has
-//! a thread and a ring of its own. It fetches every tag before START_DEV returns, and serves during STOP_DEV, which drains the IO.
-//! No optional feature of the driver is used, so the driver copies data to and from one buffer for each tag.
+//! The main thread sends the control commands: ADD_DEV, SET_PARAMS, START_DEV, and finally STOP_DEV and DEL_DEV. The
+//! queue has its own thread and ring. It fetches every tag before START_DEV returns, and keeps serving during STOP_DEV,
+//! which drains the IO. No optional driver feature is used, so the driver copies data to and from one buffer per tag.
 
 use std::{
     io,
@@ -24,11 +24,11 @@ use pflex_sdc::block::ExportInfo;
 
 use crate::{Descriptor, KernelQueue, Pending, Tag, request, serve};
 
-/// With [`BUFFER_BYTES`] this is 64 MiB, so the library's queue is never full.
+/// The queue depth. Times [`BUFFER_BYTES`] this is 64 MiB, so the client library's queue is never full.
 const DEPTH: u16 = 64;
-/// A chunk.
+/// The size of each tag's buffer: one chunk.
 const BUFFER_BYTES: u32 = 1 << 20;
-/// 128 MiB, so that one request stays short also where its zeros are really written.
+/// The largest discard or write-zeroes request: 128 MiB, so that it is quick even if the zeros are really written.
 const MAX_ZERO_SECTORS: u32 = 1 << 18;
 
 const _: () = {
@@ -38,7 +38,7 @@ const _: () = {
     assert!(request::FUA == sys::UBLK_IO_F_FUA && request::NO_UNMAP == sys::UBLK_IO_F_NOUNMAP);
 };
 
-/// Adds a device, prints its path, and serves it until `shutdown` or until somebody else stops it.
+/// Adds a device, prints its path, and serves it until `shutdown` or until another process stops it.
 ///
 /// # Errors
 /// When the driver refuses the device.
@@ -66,7 +66,7 @@ pub fn run(volume: Arc<Volume<Pending>>, shutdown: Shutdown) -> io::Result<()> {
     control.run_target(describe, run_queue, wait_and_stop).map(drop).map_err(io_error)
 }
 
-/// START_DEV and STOP_DEV would wait for a queue that has failed. When the process ends, the driver fails the IO instead.
+/// Exits the process, which makes the driver fail the IO. START_DEV and STOP_DEV would wait forever for a failed queue.
 fn give_up(error: &io::Error) -> ! {
     eprintln!("error: the ublk queue failed: {error}");
     process::exit(1)
@@ -146,7 +146,7 @@ impl KernelQueue for Ring<'_> {
     }
 }
 
-/// The texts of `libublk` leave out the errno.
+/// Converts a `libublk` error, keeping the errno that its own messages leave out.
 fn io_error(error: UblkError) -> io::Error {
     match error {
         UblkError::IOError(error) => error,

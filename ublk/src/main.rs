@@ -27,16 +27,16 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &Args) -> anyhow::Result<()> {
-    // First of all, because registering would fence another process of this client.
+    // Check this before registering, which would fence any other process of this client.
     match File::options().read(true).write(true).open(CONTROL_DEVICE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => anyhow::bail!(
             "{CONTROL_DEVICE} is missing; run `modprobe ublk_drv` (Linux 6.0 or newer with CONFIG_BLK_DEV_UBLK), or use NBD"
         ),
         opened => drop(opened.with_context(|| format!("cannot open {CONTROL_DEVICE}, which needs root"))?),
     }
-    // An allocation of ours must never wait for writeback to our own device. Later threads inherit this.
+    // This process's allocations must never wait for writeback to its own device. Later threads inherit the flag.
     rustix::process::configure_io_flusher_behavior(true).context("PR_SET_IO_FLUSHER needs CAP_SYS_RESOURCE")?;
-    // With that variable the library starts the log itself.
+    // If `PFLEX_LOG` is set, the client library starts logging itself.
     let _telemetry = std::env::var_os("PFLEX_LOG").is_none().then(|| telemetry::start("pflex-sdc"));
     let client = Client::start(&args.config)?.wait(None)?;
     let volume = Arc::new(client.open(&args.volume)?);

@@ -1,4 +1,5 @@
-//! From a request of the ublk driver to one of the library. Pure. The numbers are those of the kernel's `ublk_cmd.h`.
+//! Translates ublk driver requests into client library requests. Pure. The constants are from the kernel's
+//! `ublk_cmd.h`.
 
 use bytes::Bytes;
 use pflex::Request;
@@ -19,7 +20,7 @@ pub const FUA: u32 = 1 << 13;
 /// `UBLK_IO_F_NOUNMAP`.
 pub const NO_UNMAP: u32 = 1 << 15;
 
-/// The driver counts in these, whatever the block size of the device.
+/// The driver's sector size, whatever the device's block size.
 const SECTOR_BYTES: u64 = 512;
 
 /// The fields of a `ublksrv_io_desc`.
@@ -27,16 +28,17 @@ const SECTOR_BYTES: u64 = 512;
 pub struct Descriptor {
     /// The operation in the low byte, and flags.
     pub op_flags: u32,
-    /// The length.
+    /// The length in sectors.
     pub sectors: u32,
-    /// The offset. It has no meaning in a flush.
+    /// The offset in sectors. It has no meaning in a flush.
     pub start_sector: u64,
 }
 
 impl Descriptor {
-    /// The request and the result to commit when it succeeds, or an errno. `buffer` is that of the request's tag.
+    /// Returns the library request and the result to commit on success, or an errno. `buffer` is the buffer of the
+    /// request's tag.
     ///
-    /// The result of a read or write is its length: the driver takes less for a partial transfer.
+    /// The result of a read or write is its length: the driver treats a smaller value as a partial transfer.
     pub(crate) fn translate(self, buffer: &[u8]) -> Result<(Request, i32), i32> {
         // An offset that overflows is refused by the library, as beyond the end.
         let range =

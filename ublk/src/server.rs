@@ -19,16 +19,18 @@ pub struct Tag(pub u16);
 #[derive(Debug)]
 pub struct Pending {
     tag: Tag,
-    /// What is committed if it succeeds.
+    /// The result to commit if the request succeeds.
     success: i32,
 }
 
-/// The kernel's side of a queue. Its file descriptor is open for as long as it lives, and becomes readable when there is news.
+/// The kernel's side of a queue. Its file descriptor stays open for its lifetime, and becomes readable when events are
+/// pending.
 pub trait KernelQueue: AsRawFd {
-    /// Hands over the commits and takes all new requests, without sleeping. `None`: the device has stopped.
+    /// Submits the queued commits and returns all new requests, without blocking. Returns `None` if the device has
+    /// stopped.
     fn exchange(&mut self) -> io::Result<Option<Vec<(Tag, Descriptor)>>>;
 
-    /// The data buffer of a tag, which is ours from its request to its commit.
+    /// Returns a tag's data buffer, which userspace owns from the request until its commit.
     fn buffer(&mut self, tag: Tag) -> &mut [u8];
 
     /// Queues the result of a request: a length or a negative errno.
@@ -63,7 +65,7 @@ pub fn serve(queue: &mut impl KernelQueue, volume: &Volume<Pending>) -> io::Resu
                 biased;
                 completions = volume.completions(1, usize::MAX) => io::Result::Ok(completions),
                 ready = news.readable() => {
-                    // Before the next exchange, so that what comes after that wakes us again.
+                    // Clear before the next exchange, so that events arriving after it wake this thread again.
                     ready?.clear_ready();
                     Ok(Vec::new())
                 }

@@ -1,6 +1,7 @@
-//! What a change of the leader costs the fleet: how long until every stream stands again, and what the new leader logged.
+//! Measures what an MDM leader change costs the fleet: the time until every stream is back, and what the new leader
+//! logged.
 //!
-//! Nobody died but a member, so every verdict on a server would be a wrong one.
+//! At most an MDM member has died, so any server that is declared down is a false positive.
 
 use std::{
     collections::BTreeMap,
@@ -21,23 +22,23 @@ use super::{
     streams::{Counts, Did, Streams},
 };
 
-/// How finely times are taken.
+/// Polling interval, and so the resolution of the measured times.
 const LOOK: Duration = Duration::from_millis(5);
-/// A fleet that is not back after this is not coming back.
+/// Timeout for the fleet to reconnect.
 const LONGEST: Duration = Duration::from_secs(60);
-/// Whoever a new leader has not heard is judged after its grace of 3 s, and reports follow within a second.
+/// Time to wait for false failure detections: a new leader's grace period is 3 s, and reports follow within a second.
 const JUDGED: Duration = Duration::from_secs(8);
 
-/// How the leader goes.
+/// How the leader is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum How {
-    /// It hands over.
+    /// The leader transfers its leadership.
     Transfer,
-    /// Whoever reads the line on stderr kills it.
+    /// The calling script kills the leader when it reads the prompt on stderr.
     Kill,
 }
 
-/// Waits for another leader, and for the fleet to be with it; says what it took.
+/// Triggers a leader change, waits until the fleet has reconnected, and returns the measurements.
 pub(super) async fn observe(how: How, client: &MdmClient, counts: &Counts, streams: &Streams) -> anyhow::Result<Value> {
     let before = counts.since(&Did::default());
     let revision = status(client).await?.revision;
@@ -95,7 +96,7 @@ async fn status(client: &MdmClient) -> anyhow::Result<ClusterStatus> {
     client.read(PATIENCE, call).await.context("status")
 }
 
-/// How many commands of each kind left an event.
+/// Counts the audit events after `revision`, by kind.
 async fn events_after(client: &MdmClient, revision: u64) -> anyhow::Result<BTreeMap<String, usize>> {
     let call = |connection| async move {
         let request = ListEventsRequest { after_revision: revision, limit: 4_096, ..Default::default() };

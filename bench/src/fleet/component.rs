@@ -1,4 +1,4 @@
-//! One simulated server or client: what it does for ever.
+//! One simulated server or client, and its periodic requests.
 
 use std::{
     sync::atomic::Ordering,
@@ -34,10 +34,10 @@ const DEVICE_BYTES: u64 = 1 << 50;
 const BEAT: Duration = Duration::from_secs(1);
 const REPORT: Duration = Duration::from_secs(10);
 const RENEWAL: Duration = Duration::from_secs(15);
-/// To be created and registered, however busy a small machine is with all the others: attempts that are given up and sent
-/// again only add to it.
+/// Timeouts for creating and registering a component. They are long because a small machine is busy with all the other
+/// components, and retries would only add load.
 const ARRIVAL: Patience = Patience { deadline: Duration::from_secs(600), attempt: Duration::from_secs(20) };
-/// Members say something each second; one that is silent longer is stuck.
+/// MDM members send something every second; one that is silent for this long is stuck.
 const SILENCE: Duration = Duration::from_secs(3);
 const STEPS: u32 = 128;
 
@@ -49,15 +49,15 @@ pub(super) struct Component {
     name: String,
     process: Vec<u8>,
     client: MdmClient,
-    /// Of a server.
+    /// The device id, for a server.
     device: u32,
     incarnation: u64,
-    /// Of a client.
+    /// The volume id, for a client.
     volume: u64,
 }
 
 impl Component {
-    /// Is created, registers, and a client gets a volume.
+    /// Creates and registers the component, and maps a volume if it is a client.
     pub(super) async fn arrive(
         kind: ComponentKind,
         n: u32,
@@ -86,10 +86,10 @@ impl Component {
             .await
             .context("create")?;
         }
-        // Rises from run to run, as a device's does with each open.
+        // Increases from run to run, as a real device's incarnation does with each open.
         let incarnation = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
         let device = RegisteredDevice {
-            // The same in every run, so that a second run is the same servers again.
+            // The same in every run, so that a second run reuses the same servers.
             uuid: Uuid::from_u128(0xbe7c_0000 + u128::from(n)).as_bytes().to_vec(),
             incarnation,
             capacity_bytes: DEVICE_BYTES,
@@ -101,7 +101,8 @@ impl Component {
             kind: kind.into(),
             name: name.clone(),
             process_id: process.clone(),
-            // A leader probes it when a stream breaks; a refused connect would be half a proof of death (S8).
+            // The leader probes this address when a stream breaks; a refused connection would be half a proof of death
+            // (S8).
             addresses: Some(Addresses { control: control.clone(), data: control, ..Default::default() }),
             version: env!("CARGO_PKG_VERSION").into(),
             devices: if kind == ComponentKind::Sds { vec![device] } else { Vec::new() },
@@ -120,8 +121,8 @@ impl Component {
         Ok(Self { kind, n, id: reply.id, name, process, client, device, incarnation, volume })
     }
 
-    /// Does what it does for ever. Servers beat at once, or they would be taken for lost; the rest begins when everybody
-    /// has come, each at its own moment: what is measured is the steady state.
+    /// Runs the component forever. Servers send heartbeats at once, or they would be declared down. The other requests
+    /// start, staggered, once the whole fleet has registered, because the benchmark measures the steady state.
     pub(super) async fn live(&self, counts: &Counts, streams: &Streams, mut whole: watch::Receiver<bool>) {
         let later = async {
             if whole.wait_for(|whole| *whole).await.is_ok() {
@@ -230,7 +231,7 @@ impl Component {
         }
     }
 
-    /// Takes what comes and keeps nothing but how far it is.
+    /// Watches the cluster map, keeping only its revision.
     async fn watch(&self, counts: &Counts, streams: &Streams) {
         let (mut from_revision, mut pause) = (0, Pause::default());
         loop {
@@ -272,7 +273,7 @@ impl Component {
     }
 }
 
-/// What is awaited no longer than servers and clients do.
+/// Applies the timeout that real servers and clients use.
 trait Timed: Future + Sized {
     fn timed(self) -> tokio::time::Timeout<Self> {
         tokio::time::timeout(SILENCE, self)
@@ -281,7 +282,7 @@ trait Timed: Future + Sized {
 
 impl<F: Future> Timed for F {}
 
-/// Between two tries, longer each time and never the same for two: thousands that lost one member come back spread out.
+/// Exponential backoff with jitter, so that thousands of components that lost the same member do not reconnect at once.
 struct Pause(Duration);
 
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -305,14 +306,14 @@ impl Pause {
     }
 }
 
-/// Ticks that keep to their pace and do not all fall on the same instant: components come one after the other.
+/// Returns an interval that does not catch up on missed ticks, so that the components stay staggered.
 fn paced(period: Duration) -> tokio::time::Interval {
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     tick
 }
 
-/// Makes the volume of this client, if it is not there from an earlier run, and maps it.
+/// Creates this client's volume, unless an earlier run did, and maps it.
 async fn map_volume(client: &MdmClient, sdc: &str) -> anyhow::Result<u64> {
     let volume = format!("{sdc}-volume");
     client

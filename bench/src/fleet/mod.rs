@@ -1,10 +1,10 @@
-//! A fleet of simulated storage servers and clients that does to the metadata managers what a real one does when nothing
-//! happens: a beat a second of each server, a health report every 10 s and a token renewal every 15 s of each, and a
-//! watched map everywhere. No data is served.
+//! A fleet of simulated storage servers and clients that puts an idle cluster's load on the metadata managers: a
+//! heartbeat per second from each server, a token renewal every 15 s from each client, and from both a health report
+//! every 10 s and a map watch. No data is served.
 //!
-//! Prints how much processor time each member used meanwhile, and then what changes of the leader cost.
+//! Prints the CPU time that each MDM member used meanwhile, and then the cost of leader changes.
 //!
-//! Reading order: `component` (one of the fleet), `streams` (what is counted), `change` (another leader).
+//! Reading order: `component` (one server or client), `streams` (the counters), `change` (leader changes).
 
 mod change;
 mod component;
@@ -35,14 +35,14 @@ use self::{
 };
 
 const PATIENCE: Patience = Patience::within(Duration::from_secs(60));
-/// Components that introduce themselves at the same time.
+/// Number of components that register concurrently.
 const AT_ONCE: usize = 64;
-/// Everybody begins within this, so that no two moments are busier than others: each watch begins with a whole map, and this
-/// one process has to take them all.
+/// Component starts are spread over this time to avoid load peaks: each watch begins with a full map, and this one
+/// process has to receive them all.
 const SPREAD: Duration = Duration::from_secs(60);
-/// Until everybody has had the map and settled.
+/// Extra wait before measuring, after every component has the map.
 const SETTLE: Duration = Duration::from_secs(5);
-/// More is a group that does not serve.
+/// Timeout for all streams to come up; beyond it the MDMs are considered broken.
 const LONGEST_SETTLE: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args, Clone, Debug)]
@@ -55,13 +55,14 @@ pub(crate) struct FleetArgs {
     sdc: u32,
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Processes whose time is counted while the fleet is steady.
+    /// Processes whose CPU time is measured in the steady state.
     #[arg(long, value_delimiter = ',')]
     pids: Vec<u32>,
-    /// After that the leader hands over this often.
+    /// Leadership transfers to perform afterwards.
     #[arg(long, default_value_t = 0)]
     transfers: u32,
-    /// After that the leader is to be killed this often: each time when `kill the leader` is said on stderr.
+    /// Leader kills to measure after that. The caller kills the leader each time `kill the leader` is printed on
+    /// stderr.
     #[arg(long, default_value_t = 0)]
     kills: u32,
 }
@@ -74,7 +75,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     let mut arriving = JoinSet::new();
     let turn = Arc::new(Semaphore::new(AT_ONCE));
     let (all_there, whole) = watch::channel(false);
-    // The control port of all servers: takes probes and says nothing.
+    // The control port that all servers share: it accepts the leader's probes and sends nothing.
     let listener = listen("control", &Endpoint::new("127.0.0.1", 0)).await?;
     let control = listener.local_addr()?.to_string();
     fleet.spawn(async move { while listener.accept().await.is_ok() {} });
@@ -120,7 +121,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     .to_string())
 }
 
-/// Until every stream stands and the busy time after it is over.
+/// Waits until every stream is up and the startup load has passed.
 async fn settle(streams: &Streams) -> anyhow::Result<()> {
     tokio::time::sleep(SPREAD).await;
     let begun = Instant::now();
@@ -137,7 +138,7 @@ async fn settle(streams: &Streams) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Seconds of processor time of each process so far.
+/// Returns the CPU seconds that each process has used so far.
 fn processor_times(pids: &[u32]) -> anyhow::Result<Vec<f64>> {
     pids.iter()
         .map(|pid| {

@@ -1,4 +1,4 @@
-//! What the fleet did, and which of its streams stand.
+//! The fleet's request counters, and the state of its streams.
 
 use std::{
     fmt,
@@ -11,7 +11,7 @@ use std::{
 
 use pflex_proto::pb::ComponentKind;
 
-/// Failures that are said; the others are counted.
+/// Number of failures that are printed; later ones are only counted.
 const SAID: u64 = 8;
 
 #[derive(Default)]
@@ -20,13 +20,13 @@ pub(super) struct Counts {
     pub(super) reports: AtomicU64,
     pub(super) renewals: AtomicU64,
     pub(super) full_maps: AtomicU64,
-    /// Messages with updates of the map, and updates in them.
+    /// Messages that carried map updates, and the number of updates in them.
     pub(super) messages: AtomicU64,
     pub(super) updates: AtomicU64,
     pub(super) failures: AtomicU64,
 }
 
-/// The same at one moment, or since one.
+/// A snapshot of `Counts`, or the difference between two.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Did {
     pub(super) beats: u64,
@@ -39,7 +39,7 @@ pub(super) struct Did {
 }
 
 impl Counts {
-    /// One more failure; the first few are said.
+    /// Counts a failure, and prints it if it is among the first few.
     pub(super) fn failed(&self, who: &str, doing: &str, why: &dyn fmt::Display) {
         if self.failures.fetch_add(1, Ordering::Relaxed) < SAID {
             eprintln!("{who}: {doing}: {why}");
@@ -60,13 +60,13 @@ impl Counts {
     }
 }
 
-/// Which leader hears each server, and who has a map that is kept fresh.
+/// Which leader receives each server's heartbeats, and which components have a live map watch.
 pub(super) struct Streams {
-    /// The term of the leader that answered the last beat, by server.
+    /// The term of the leader that answered the last heartbeat, by server.
     terms: Vec<AtomicU64>,
     servers: Vec<AtomicBool>,
     clients: Vec<AtomicBool>,
-    /// When the first stream of beats ended since somebody asked to know.
+    /// When the first heartbeat stream broke since `forget_breaks`.
     first_break: Mutex<Option<Instant>>,
 }
 
@@ -94,22 +94,22 @@ impl Streams {
         flags[n as usize].store(stands, Ordering::Relaxed);
     }
 
-    /// The newest term that any server has heard.
+    /// Returns the newest term that any server has seen.
     pub(super) fn term(&self) -> u64 {
         self.terms.iter().map(|term| term.load(Ordering::Relaxed)).max().unwrap_or(0)
     }
 
-    /// Servers that no leader after `term` has answered yet.
+    /// Returns the number of servers that no leader of a term after `term` has answered yet.
     pub(super) fn unheard_after(&self, term: u64) -> usize {
         self.terms.iter().filter(|heard| heard.load(Ordering::Relaxed) <= term).count()
     }
 
-    /// Servers and clients without a map that is kept fresh.
+    /// Returns the number of servers and clients without a live map watch.
     pub(super) fn unwatched(&self) -> usize {
         self.servers.iter().chain(&self.clients).filter(|stands| !stands.load(Ordering::Relaxed)).count()
     }
 
-    /// From now on the first break is noted.
+    /// Resets `first_break`, so that the next break is recorded.
     pub(super) fn forget_breaks(&self) {
         *self.first_break.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
