@@ -1,5 +1,6 @@
-//! Tokens that SDSs refused: counted by source in a bounded table, and told by at most one event per source and minute of
-//! log time. What comes later within that minute is told by the next event of the source, and is in the table at once.
+//! IO tokens that SDSs rejected. They are counted per source in a bounded table, with at most one audit event per
+//! source and minute of log time. Later rejections in that minute update the table at once and appear in the source's
+//! next event.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -18,7 +19,7 @@ use crate::{
 const KIND: &str = "token.refused";
 
 impl State {
-    /// Adds what an SDS counted.
+    /// Adds the rejection counts that an SDS reported.
     pub(super) fn note_bad_tokens(&mut self, context: Context, note: &proto::NoteBadTokens) -> Effect {
         let by = SdsId(note.sds_id);
         let object = format!("sds {by}");
@@ -45,7 +46,7 @@ impl State {
         done(0_u64)
     }
 
-    /// One deed of all sources that are due for one; none: they were told of within the last minute.
+    /// Builds one audit event for all sources that are due. Returns `None` if all had an event within the last minute.
     pub(super) fn note_bad_tokens_deed(&self, note: &proto::NoteBadTokens) -> Option<Deed> {
         let by = self.sds_label(SdsId(note.sds_id));
         let deed = |row: &BadTokens, new: Flaws| {
@@ -53,7 +54,7 @@ impl State {
                 BadSource::OTHERS => format!("of more sources than are told apart, {}", words(new)),
                 BadSource { address, .. } => format!("from {address}, {}", words(new)),
             };
-            // A client that was away meets the end of its lease, and that is no attack.
+            // Expired tokens are normal for a client that was disconnected, so they do not indicate an attack.
             let severity = if new.accuse() { Severity::Warning } else { Severity::Info };
             Deed::new(KIND, self.bad_source_label(row.source), what).severe(severity)
         };
@@ -78,7 +79,7 @@ impl State {
         }
     }
 
-    /// Returns under which source it was counted.
+    /// Adds the counts and returns the source they were recorded under: `BadSource::OTHERS` if the table is full.
     fn add_bad(&mut self, context: Context, by: SdsId, source: BadSource, more: Flaws) -> BadSource {
         let now = context.log_time;
         if !self.bad_tokens.contains(source) && self.bad_tokens.len() >= MAX_BAD_SOURCES {
@@ -97,7 +98,7 @@ impl State {
         source
     }
 
-    /// Those that were not heard of for long. Somebody who makes up names cannot push out others before that.
+    /// Removes sources past their retention time. Younger entries stay, so forged client ids cannot evict them.
     fn forget_bad_sources(&mut self, now: LogTime) {
         let old = |row: &&BadTokens| row.last.get() + BAD_SOURCE_RETENTION_MS < now.get();
         let old: Vec<BadSource> = self.bad_tokens.values().filter(old).map(|row| row.source).collect();

@@ -1,4 +1,4 @@
-//! The first command of a cluster, its members, and the end of a recovery.
+//! Cluster bootstrap, leadership records and MDM membership.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::{
 };
 
 impl State {
-    /// Gives the cluster its identity and first secret. A second one is refused, so several members may try.
+    /// Sets the cluster's identity and first secret. A second bootstrap is rejected, so several members may safely try.
     pub(super) fn bootstrap(&mut self, context: Context, bootstrap: &proto::BootstrapCluster) -> Effect {
         if let Some(cluster) = self.cluster() {
             let what = "it was bootstrapped before; its identity never changes";
@@ -49,18 +49,18 @@ impl State {
         Deed::new("cluster.bootstrap", "cluster", what)
     }
 
-    /// From here on revisions belong to another leadership.
+    /// Records the start of a new Raft leadership, to which all following revisions belong.
     pub(super) fn begin_leadership(&mut self, context: Context, begin: &proto::BeginLeadership) -> Effect {
         if begin.mark == 0 {
             return Err(validate::invalid("cluster", "leadership 0 is none"));
         }
-        // Commands of before that field go on meaning what they did: a member may apply them again.
+        // Commands without `since_last_command` keep their original meaning, because a member may replay them.
         let from = if begin.since_last_command { context.previous.next() } else { context.revision };
         self.note_leadership(from, LeadershipMark(begin.mark));
         done(0_u64)
     }
 
-    /// Notes which stores the MDMs have. An id that belongs to another store is refused.
+    /// Records the store UUID of each MDM. Rejects an MDM id that belongs to another store.
     pub(super) fn record_mdms(&mut self, record: &proto::RecordMdms) -> Effect {
         let mut stores = self.mdm_stores();
         for entry in &record.stores {
@@ -81,8 +81,8 @@ impl State {
         }
         validate::text("mdm", "reason", &record.what)?;
         self.config.put(ConfigRow::MdmStores(stores));
-        // Others have no certificate that would name them. So the state comes out the same, too, where a member of an older build
-        // has applied this command: it knows no authorities.
+        // Without a CA, members have no certificates to reject. Skipping this also keeps the state identical on members
+        // of an older build, which has no CA support.
         if !self.authorities.is_empty() {
             self.shut_out(record);
         }
@@ -97,7 +97,7 @@ impl State {
         done(0_u64)
     }
 
-    /// Who was removed stays out until it is a member again.
+    /// Updates the set of removed MDMs, which are rejected until they are added again.
     fn shut_out(&mut self, record: &proto::RecordMdms) {
         let mut removed = match self.config.get(ConfigKey::RemovedMdms) {
             Some(ConfigRow::RemovedMdms(removed)) => removed.clone(),

@@ -1,7 +1,8 @@
-//! The number of copies of a pool changes: all its placement groups get a new configuration in one command.
+//! Changes the replica count of a pool: all its placement groups (PGs) get a new configuration in one command.
 //!
-//! No primary changes, so IO goes on. A new place is a missing copy, which the rebuild fills (S3). A place that is given up is first
-//! one whose copy is not in sync; its device drops the data later, as after a move. A rebalance evens out what is left uneven.
+//! No primary changes, so IO continues. An added replica starts out of sync, and the rebuild resyncs it (S3).
+//! Out-of-sync replicas are removed first; their devices drop the data later, as after a move. A rebalance evens out
+//! any remaining skew.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use crate::{
     },
 };
 
-/// How many copies each device has a place for.
+/// Number of replicas assigned to each device.
 type Load = BTreeMap<DeviceId, u64>;
 
 impl State {
@@ -55,7 +56,8 @@ impl State {
         }
     }
 
-    /// The places of each group, as many as `pool` says; or why that cannot be now.
+    /// Returns each PG's replica devices for the replica count of `pool`, or the reason why the count cannot change
+    /// now.
     fn places_for(&self, pool: &Pool) -> Result<Vec<(PgId, Vec<DeviceId>)>, String> {
         let (copies, candidates) = (pool.copies as usize, self.candidates(pool.id));
         let mut load = Load::new();
@@ -91,7 +93,7 @@ impl State {
         Ok(places)
     }
 
-    /// The least loaded device that fails apart from all of `replicas` (I5).
+    /// Returns the least loaded device that shares no fault domain with `replicas` (I5).
     fn further_place(&self, replicas: &[DeviceId], candidates: &[Candidate], load: &Load) -> Option<DeviceId> {
         let taken: Vec<_> =
             replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.domain_of(row)).collect();
@@ -99,7 +101,8 @@ impl State {
         apart.map(|candidate| candidate.device).min_by_key(|device| self.load_per_byte(*device, load))
     }
 
-    /// Never the primary. First a copy that is not in sync, then one that is away or about to go, then the most loaded device's.
+    /// Picks the replica to remove, never the primary. Prefers one that is out of sync, then one whose device is down,
+    /// draining or in maintenance, then the one on the most loaded device.
     fn least_needed(&self, pg: &Pg, replicas: &[DeviceId], load: &Load) -> Option<DeviceId> {
         replicas.iter().copied().filter(|device| Some(*device) != pg.config.primary).max_by_key(|id| {
             let device = self.devices.get(*id);
@@ -108,7 +111,7 @@ impl State {
         })
     }
 
-    /// With one more copy, as an integer so that every member computes the same.
+    /// Returns a device's load per byte with one more replica. Integer arithmetic gives every MDM the same result.
     fn load_per_byte(&self, device: DeviceId, load: &Load) -> u128 {
         let capacity = self.devices.get(device).map_or(1, |row| row.capacity.get().max(1));
         (u128::from(load.get(&device).copied().unwrap_or(0) + 1) << 64) / u128::from(capacity)

@@ -1,9 +1,9 @@
-//! Cuts: volumes begin to write new layers, and what they had becomes snapshots or clones once the leader says that all
-//! servers went over at one moment (L3), or nothing at all.
+//! Snapshot barriers (`Cut`): volumes switch to new layers. Their previous content becomes snapshots or clones once the
+//! leader confirms that all servers switched at a single point in time (L3). Otherwise nothing is created.
 //!
-//! A volume gets its new head with the command that begins an attempt. Servers write it when they are told to, at the
-//! latest when the attempt is over; so of what an attempt closed in vain nobody needs anything but the content, and the
-//! tree makes it one with the next layer.
+//! The command that begins an attempt gives each volume its new head layer. Servers start writing that layer when the
+//! leader instructs them, and at the latest when the attempt ends. Only the content of a layer closed by a failed
+//! attempt is still needed, so the volume tree merges that layer with the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,12 +22,13 @@ use crate::{
     },
 };
 
-/// Trees as they will be if the command is not refused.
+/// Staged changes to volume trees, committed only if the command is accepted.
 #[derive(Default)]
 pub(super) struct Growing(BTreeMap<VtreeId, VolumeTree>);
 
 impl Growing {
-    /// A new layer for a volume of `state`, on `below`. `over` is a cut that has let go of what it closed.
+    /// Allocates a new layer for `volume` on top of `below`. `over` is a barrier that has released the layers it
+    /// closed.
     pub(super) fn grow(
         &mut self,
         state: &State,
@@ -39,7 +40,8 @@ impl Growing {
         tree.layers.grow(below).map_err(|why| tree_is_full(volume, why))
     }
 
-    /// A volume's head for an attempt. A cut that makes no volume is possible however many snapshots there are.
+    /// Allocates a volume's head layer for an attempt. A barrier that creates no volume gets a higher depth limit, so
+    /// that it is possible with any number of snapshots.
     fn next_head(
         &mut self,
         state: &State,
@@ -52,19 +54,19 @@ impl Growing {
         tree.layers.grow_within(volume.head, longest_way).map_err(|why| tree_is_full(volume, why))
     }
 
-    /// The volume no longer sees what lies below its head from `size` on.
+    /// Hides the data of lower layers from offset `size` onwards.
     pub(super) fn shrink(&mut self, state: &State, volume: &Volume, size: ByteCount) -> Result<(), Refusal> {
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.growing_tree(volume, None));
         tree.layers.shrink(volume.head, ByteOffset(size.get())).map_err(|why| tree_is_full(volume, why))
     }
 
-    /// They are so.
+    /// Commits the staged trees to the state.
     pub(super) fn finish(self, state: &mut State) {
         self.0.into_values().for_each(|tree| state.trees.put(tree));
     }
 }
 
-/// A cut as it will be if the command is not refused.
+/// A staged snapshot barrier, committed only if the command is accepted.
 pub(super) struct Beginning {
     purpose: Purpose,
     request: CutRequest,
@@ -72,7 +74,7 @@ pub(super) struct Beginning {
     plain_names: bool,
     growing: Growing,
     volumes: Vec<CutVolume>,
-    /// Of the volumes, in their order.
+    /// The new head layers, in the order of `volumes`.
     heads: Vec<LayerId>,
     names: BTreeSet<String>,
 }
@@ -90,7 +92,7 @@ impl Beginning {
         }
     }
 
-    /// Takes a volume in. `name` is that of its snapshot, without the volume's, or of its clone.
+    /// Adds a volume to the barrier. `name` is the name of its snapshot (without `VOLUME@`) or of its clone.
     pub(super) fn add(&mut self, state: &State, volume: &Volume, name: &str) -> Result<(), Refusal> {
         let name = match self.purpose {
             Purpose::Snapshots if self.plain_names => state.new_volume_name(name)?,
@@ -112,7 +114,7 @@ impl Beginning {
         self.volumes.is_empty()
     }
 
-    /// Refuses what would be too many volumes.
+    /// Checks that the volumes to be created stay within the limits.
     pub(super) fn has_room(&self, state: &State) -> Result<(), Refusal> {
         let volumes =
             self.volumes.iter().filter(|one| !one.name.is_empty()).filter_map(|one| state.volumes.get(one.volume));
@@ -147,7 +149,8 @@ impl State {
         created(self.begin(context, beginning).0, false)
     }
 
-    /// A read-only source needs no cut. That is decided here, because a retry must be the same command whatever has changed.
+    /// Returns a plain clone command if the source is read-only and so needs no barrier. This is decided during apply
+    /// because a retry must be the same command, whatever has changed in between.
     fn clone_without_cut(&self, begin: &proto::BeginCut) -> Option<proto::CloneSnapshot> {
         let (proto::CutPurpose::Clones, [target], Some(_)) =
             (begin.purpose(), begin.targets.as_slice(), &begin.options)
@@ -177,7 +180,7 @@ impl State {
         Ok(beginning)
     }
 
-    /// Refuses every cut while nobody knows who has what, or too many are open.
+    /// Rejects new barriers during a recovery, or while too many are open.
     pub(super) fn may_begin_cuts(&self) -> Result<(), Refusal> {
         if self.cuts.len() >= MAX_CUTS {
             return Err(validate::limit("snapshot", MAX_CUTS, "snapshots that are being taken"));
@@ -185,7 +188,7 @@ impl State {
         self.not_recovering("snapshot")
     }
 
-    /// Its volumes write new layers from the moment that their servers agree on.
+    /// Opens the barrier and gives its volumes their new head layers.
     pub(super) fn begin(&mut self, context: Context, beginning: Beginning) -> CutId {
         let id = self.next_cut();
         let Beginning { purpose, request, growing, volumes, heads, .. } = beginning;
@@ -201,7 +204,7 @@ impl State {
         id
     }
 
-    /// Cuts and policies share their numbers.
+    /// Allocates an id. Barriers and snapshot policies share one counter.
     pub(super) fn next_cut(&mut self) -> CutId {
         self.take_id(|counters| {
             counters.cut = CutId(counters.cut.0 + 1);
@@ -231,7 +234,7 @@ impl State {
         self.volumes.get(id).map_or("", |volume| volume.name.as_str())
     }
 
-    /// The next attempt. What the one before closed in vain counts as what this one closes.
+    /// Starts the next attempt. The layers that the failed attempt closed are merged into those that this one closes.
     pub(super) fn retry_cut(&mut self, context: Context, retry: &proto::RetryCut) -> Effect {
         let mut cut = self.attempt_of(retry.cut_id, retry.attempt)?.clone();
         let (mut growing, mut heads) = (Growing::default(), Vec::with_capacity(cut.volumes.len()));
@@ -248,7 +251,8 @@ impl State {
         done(id)
     }
 
-    /// What the cut was for is there, all at once.
+    /// Commits a barrier: atomically creates its snapshots or clones, or carries out its restore, shrink or migration
+    /// round.
     pub(super) fn end_cut(&mut self, context: Context, end: &proto::EndCut) -> Effect {
         let cut = self.attempt_of(end.cut_id, end.attempt)?.clone();
         if let Some(why) = &cut.void {
@@ -318,7 +322,7 @@ impl State {
         several("snapshot.create", made.map(deed).chain(gone.map(surplus)).collect())
     }
 
-    /// Nothing comes of it. Its volumes go on with the heads that they have.
+    /// Aborts a barrier without creating anything. Its volumes keep their current head layers.
     pub(super) fn abandon_cut(&mut self, context: Context, abandon: &proto::AbandonCut) -> Effect {
         let cut = self.open_cut(abandon.cut_id)?.clone();
         let volume = cut.volumes.first().map_or("", |one| self.name_of_volume(one.volume));
@@ -366,7 +370,7 @@ impl State {
         Err(Refusal::new(ErrorCode::Stale, cut_object(cut.id), what))
     }
 
-    /// Refuses a volume that cannot begin a new layer now.
+    /// Rejects a volume that cannot start a new layer now.
     fn may_be_cut(&self, volume: &Volume, purpose: Purpose) -> Result<(), Refusal> {
         let object = format!("volume {}", volume.name);
         if volume.frozen {
@@ -374,7 +378,7 @@ impl State {
                 "it is a snapshot and never changes; make a clone of it, or let it be written, and take one of that";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
-        // A move has seen to that itself.
+        // A migration has already made this check.
         if !matches!(purpose, Purpose::Move { .. }) {
             self.not_being_cut(volume)?;
         }
@@ -388,7 +392,7 @@ impl State {
         self.follows_layers(volume.pool)
     }
 
-    /// Refuses what would disturb the cut or the move that a volume is in.
+    /// Rejects changes to a volume that takes part in an open barrier or a migration.
     pub(super) fn not_being_cut(&self, volume: &Volume) -> Result<(), Refusal> {
         self.not_being_moved(volume)?;
         if self.cuts.values().any(|cut| cut.purpose == Purpose::Restore { snapshot: volume.id }) {
@@ -400,10 +404,10 @@ impl State {
         Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 
-    /// Refuses the first layer of a pool while a server there would write over what is closed.
+    /// Rejects a pool's first layer while one of its servers lacks layer support and would overwrite closed layers.
     pub(super) fn follows_layers(&self, pool: PoolId) -> Result<(), Refusal> {
         if self.is_layered(pool) {
-            // Nobody else was let in since.
+            // No server without layer support was admitted since the pool's first layer.
             return Ok(());
         }
         let servers: BTreeSet<_> =
@@ -423,7 +427,7 @@ impl State {
     }
 }
 
-/// A cut for snapshots with these options, without volumes yet.
+/// Stages a snapshot barrier with these options and no volumes yet.
 fn snapshots(context: Context, options: &proto::CutOptions) -> Result<Beginning, Refusal> {
     let proto::CutOptions { writable, protect_for_ms, plain_names, .. } = *options;
     if protect_for_ms != 0 {
@@ -436,7 +440,7 @@ fn snapshots(context: Context, options: &proto::CutOptions) -> Result<Beginning,
     Ok(Beginning { request, plain_names, ..Beginning::new(Purpose::Snapshots) })
 }
 
-/// The refusal of a server that would write over the snapshots of a pool.
+/// Returns the error for a server that lacks layer support and would overwrite the snapshots of a pool.
 pub(super) fn does_not_follow_layers(sds: &str, pool: &Pool) -> Refusal {
     let what =
         format!("pool {} has snapshots or clones, and its process does not know them; upgrade it first", pool.name);
@@ -452,7 +456,7 @@ fn cut_object(id: CutId) -> String {
     format!("cut {id}")
 }
 
-/// One deed as itself, several as one.
+/// Combines audit events into one. A single event is returned unchanged.
 pub(super) fn several(kind: &'static str, mut deeds: Vec<Deed>) -> Deed {
     if deeds.len() == 1 { deeds.remove(0) } else { Deed::of_several(kind, deeds) }
 }

@@ -1,4 +1,4 @@
-//! Devices: which are open, in which life, and what that means for the groups that have copies on them.
+//! Device registration: which devices are open, in which incarnation, and the effect on their placement groups (PGs).
 
 use std::collections::BTreeSet;
 
@@ -20,29 +20,29 @@ use crate::{
     },
 };
 
-/// A device of a registration, checked against what is known of it.
+/// A device from an SDS registration, validated against the state.
 pub(super) struct OpenedDevice {
     pub(super) uuid: DeviceUuid,
-    /// None: never seen before.
+    /// `None` for a new device.
     known: Option<DeviceId>,
     incarnation: Incarnation,
     capacity: ByteCount,
     path: String,
-    /// It lost what its earlier lives held (S13).
+    /// The device lost the data of its earlier incarnations (S13).
     pub(super) empty: bool,
-    /// As its superblock has it; of a device that came after the backup that the cluster was restored from (S19).
+    /// The id from the superblock, for a device added after the backup that the cluster was restored from (S19).
     keeps: Option<DeviceId>,
-    /// Where it belongs, or is to belong.
+    /// The pool that the device belongs to or will join.
     pool: Option<PoolId>,
 }
 
 impl OpenedDevice {
-    /// Its id, if the cluster has seen it before.
+    /// Returns the device id, or `None` for a new device.
     pub(super) const fn known(&self) -> Option<DeviceId> {
         self.known
     }
 
-    /// Its pool, if it has one.
+    /// Returns the device's pool, if any.
     pub(super) const fn pool(&self) -> Option<PoolId> {
         self.pool
     }
@@ -77,7 +77,8 @@ impl State {
             }
             None => {}
         }
-        // Only a new device asks for a pool: the name in a file may be that of a pool that was renamed since.
+        // Only a new device is looked up by pool name: the configuration file may name a pool that has been renamed
+        // since.
         let pool = match known {
             Some(device) => device.pool,
             None => match self.pool_being_recovered(PoolId(raw.sorted_pool_id)).filter(|pool| pool.domain == domain) {
@@ -101,7 +102,7 @@ impl State {
         })
     }
 
-    /// The pool a new device joins: the one it names, else the first of its domain, else none until there is one.
+    /// Returns the pool that a new device joins: the named one, else the first of its domain, else `None`.
     fn pool_for_device(&self, domain: DomainId, name: &str) -> Result<Option<PoolId>, Refusal> {
         if name.is_empty() {
             return Ok(self.pools.values().find(|pool| pool.domain == domain).map(|pool| pool.id));
@@ -122,8 +123,8 @@ impl State {
         }
     }
 
-    /// Takes the open devices of an SDS into service and every other one of it out, in one step for all groups.
-    /// With `admit` false, and each device that fails too often, they are known and stay out of service (S23).
+    /// Puts the opened devices of an SDS into service and takes its other devices out, reconfiguring all PGs in one
+    /// step. Flapping devices, and all devices if `admit` is false, are recorded but stay out of service (S23).
     pub(super) fn open_devices(
         &mut self,
         context: Context,
@@ -131,7 +132,8 @@ impl State {
         admit: bool,
         opened: &[OpenedDevice],
     ) -> Vec<DeviceId> {
-        // By the state before: whose copy is the last there is must not depend on the order below.
+        // Decide from the state before any change: which device has the last replica must not depend on the order
+        // below.
         let in_service = |id| self.devices.get(id).is_some_and(|device| device.alive);
         let kept_out = |id| !admit || (!in_service(id) && self.device_kept_out(id, context.log_time).is_some());
         let kept_out: BTreeSet<DeviceId> =
@@ -146,8 +148,8 @@ impl State {
         for device in opened {
             let id = match device.known {
                 Some(id) => {
-                    // S2: the copy stays in sync, and the next epoch names its new life. Not when it lost its data:
-                    // then its membership keeps naming the old life, which is dead.
+                    // S2: the replica stays in sync, and the next epoch names its new incarnation. If the device lost
+                    // its data, the membership keeps naming the old, dead incarnation.
                     let never_used = self
                         .devices
                         .get(id)
@@ -168,7 +170,7 @@ impl State {
                         known.capacity = device.capacity;
                         known.path.clone_from(&device.path);
                         if known.refused.take().is_some_and(|refused| refused.as_it_is) {
-                            // Its journal goes on from an earlier place (S26).
+                            // The journal continues from an earlier position (S26).
                             known.journal_groups = 0;
                         }
                         known.serve(!kept_out.contains(&id), context.log_time);
@@ -199,7 +201,7 @@ impl State {
                 counters.device
             })
         });
-        // One that comes to a server in protected maintenance, or on its way there, has nothing and gets nothing yet.
+        // A device added to a server in or preparing for protected maintenance is empty and receives no replicas yet.
         let lent = self.sds.get(sds).and_then(|sds| sds.protected);
         self.devices.put(Device {
             id,
@@ -226,7 +228,7 @@ impl State {
         id
     }
 
-    /// What the leader found of a disk's speed.
+    /// Records whether the leader considers a disk slow.
     pub(super) fn judge_disk(&mut self, judge: &proto::JudgeDisk) -> Effect {
         let id = DeviceId(judge.device_id);
         let object = format!("device {id}");
@@ -271,7 +273,7 @@ impl State {
         Deed::new("device.remove", format!("device {}", remove.device_id), "removed")
     }
 
-    /// Gives a device without copies to a pool. It gets copies there as any new device does.
+    /// Assigns a device without replicas to a pool, where it receives replicas like any new device.
     pub(super) fn assign_device(&mut self, assign: &proto::AssignDevice) -> Effect {
         let id = DeviceId(assign.device_id);
         let object = format!("device {id}");
@@ -302,7 +304,8 @@ impl State {
         if !self.leave_pool(id) {
             return Err(self.holds_copies(id));
         }
-        // What it was emptied for was its place in the other pool; a protected maintenance is about the whole server.
+        // A drain applied only to the old pool and ends here. Protected maintenance covers the whole server and
+        // continues.
         self.devices.update(id, |device| {
             device.pool = Some(pool);
             device.draining = device.draining.filter(|_| device.lent);
@@ -318,7 +321,7 @@ impl State {
         Deed::new("device.assign", format!("device {}", assign.device_id), what)
     }
 
-    /// S19: a device may turn out to have the newest copy of something, and is not forgotten before that is known.
+    /// Rejects the operation during a recovery, when it is not yet known which device has the newest replica (S19).
     pub(super) fn not_recovering(&self, object: &str) -> Result<(), Refusal> {
         if self.is_recovering() {
             let what = "the recovery after a restore is not over; who has which copy is known only then";
@@ -327,8 +330,8 @@ impl State {
         Ok(())
     }
 
-    /// Takes a device out of its pool, unless copies would be lost: then nothing changes and this is `false`. A pool
-    /// that never held anything is placed anew without it, if the others suffice.
+    /// Removes a device from its pool. Returns `false` and changes nothing if replicas would be lost. A pool that never
+    /// held data is placed again without the device, if the other devices suffice.
     fn leave_pool(&mut self, id: DeviceId) -> bool {
         let holds = |state: &Self| state.pgs.values().any(|pg| pg.replicas.contains(&id));
         let Some(pool) = self.devices.get(id).and_then(|device| device.pool) else { return !holds(self) };
@@ -343,7 +346,7 @@ impl State {
         true
     }
 
-    /// Why a device cannot go.
+    /// Returns the error for a device that cannot be removed because it holds replicas.
     fn holds_copies(&self, id: DeviceId) -> Refusal {
         let mut groups = self.pgs.values().filter(|pg| pg.replicas.contains(&id));
         let first = groups.next().map_or_else(String::new, |pg| pg.id.to_string());
@@ -361,7 +364,7 @@ impl State {
     }
 }
 
-/// What a known device may not do: be on another SDS, go back to an older life, or share a life between processes.
+/// Rejects a known device that is on another SDS, has an older incarnation, or shares an incarnation between processes.
 fn check_known(
     device: &Device,
     sds: SdsId,
@@ -378,7 +381,7 @@ fn check_known(
         let what = format!("its superblock says device {}, this cluster calls it {}", raw.device_id, device.id);
         return Err(Refusal::new(ErrorCode::Precondition, object, what));
     }
-    // S2: another process has opened it since, or this one has not raised the incarnation it found.
+    // S2: another process has opened the device since, or this process did not raise the incarnation that it found.
     if incarnation < device.incarnation || (incarnation == device.incarnation && !same_process) {
         let what = format!("incarnation {incarnation} is not newer than {}, which registered", device.incarnation);
         return Err(Refusal::new(ErrorCode::Stale, object, what));

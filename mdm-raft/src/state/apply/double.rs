@@ -1,17 +1,17 @@
-//! The groups of a pool double (S25): with n of them, group i becomes the groups i and i + n.
+//! Placement group (PG) split (S25): in a pool with n PGs, PG i becomes PGs i and i + n.
 //!
-//! A chunk's group is its hash modulo the number of groups, so each chunk of group i is from now on in one of those two,
-//! whatever it was written as. Both halves are what the whole was: same places, copies in sync, primary, holders (S11),
-//! volatility id (S14), same move under way. So every copy that had everything has everything of both halves, no chunk
-//! changes its place, and nobody need activate what was activated: the copies in sync include all that were before. Both
-//! are of a new epoch, one above the whole's, so a request, a proposal or a lease that means the whole is of an older
-//! epoch and is refused; whoever learns the new one knows from the same revision of the map how chunks are to be sorted.
+//! A chunk's PG is its hash modulo the PG count, so each chunk of PG i belongs to one of the two children, whenever it
+//! was written. Both children inherit the parent's replicas, in-sync set, primary, holders (S11), volatility id (S14)
+//! and replica move in progress. So every complete replica of the parent is complete for both children, and no chunk
+//! changes device. An activated PG needs no new activation, because the in-sync set is unchanged. Both children get the
+//! parent's epoch plus one, so any request, proposal or lease for the parent is rejected as stale. The map revision
+//! that carries the new epoch also carries the new PG count.
 //!
-//! One command does it, for no group may double without the others: a client goes by the pool's number alone. It never
-//! goes back: two groups that have served apart have orders of writes that no common epoch could continue.
+//! One command splits all PGs of the pool, because clients route by the pool's PG count alone. A split cannot be
+//! undone: two PGs that have served separately have write orders that no common epoch could continue.
 //!
-//! Whoever does not follow would go on to look for chunks in the groups they have left, so while one does not, no pool that
-//! concerns it doubles, and it does not register for one that has.
+//! A process without split support would keep looking for chunks in the parent PGs. So a pool is not split while such a
+//! process uses it, and such a process cannot register for a pool that has been split.
 
 use std::collections::BTreeSet;
 
@@ -27,11 +27,11 @@ use crate::{
     },
 };
 
-/// Components that a refusal names.
+/// Maximum number of names listed in an error message.
 const LISTED: usize = 8;
 
 impl State {
-    /// As many groups as there are is a command said again.
+    /// Splits the PGs of a pool. Requesting the current PG count is a no-op, so the command is idempotent.
     pub(super) fn double_groups(&mut self, double: &proto::DoubleGroups) -> Effect {
         let pool = self.named_pool(&double.pool)?;
         let (id, count, object) = (pool.id, pool.pg_count, format!("pool {}", pool.name));
@@ -58,7 +58,7 @@ impl State {
         Deed::new("pool.double", format!("pool {}", double.pool), what)
     }
 
-    /// Makes twice as many groups of those a pool has.
+    /// Doubles the PG count of a pool.
     pub(in crate::state) fn double(&mut self, id: PoolId) {
         let Some(count) = self.pools.get(id).map(|pool| pool.pg_count) else { return };
         self.pools.update(id, |pool| pool.pg_count = count * 2);
@@ -69,14 +69,14 @@ impl State {
             half.config.epoch = half.config.epoch.next();
             self.pgs.put(Pg { id: other, ..half.clone() });
             self.pgs.put(half);
-            // S19: what was known of the whole is known of both.
+            // S19: the recovery reports of the parent apply to both children.
             if let Some(reports) = self.group_reports.get(whole).cloned() {
                 self.group_reports.put(GroupReports { pg: other, ..reports });
             }
         }
     }
 
-    /// Refuses while somebody who is concerned by the groups of a pool would not notice that they double.
+    /// Rejects a split while an SDS or SDC that uses the pool lacks split support.
     pub(super) fn all_follow(&self, id: PoolId) -> Result<(), Refusal> {
         let Some(pool) = self.pools.get(id) else { return Ok(()) };
         let lags = |process: &Option<Registration>| process.as_ref().is_some_and(Registration::ignores_doubling);
@@ -101,7 +101,7 @@ impl State {
         Err(Refusal::new(ErrorCode::Precondition, format!("pool {}", pool.name), what))
     }
 
-    /// A pool whose groups have doubled, with a volume that is mapped to the SDC.
+    /// Returns a pool that has been split and has a volume mapped to the SDC, if any.
     pub(super) fn doubled_pool_of(&self, sdc: SdcId) -> Option<&Pool> {
         let mapped = self.mappings.values().filter(|mapping| mapping.sdc == sdc);
         let pools = mapped.filter_map(|mapping| self.pools.get(self.pool_of(mapping.volume)?));
@@ -112,8 +112,8 @@ impl State {
         self.volumes.get(volume).map(|volume| volume.pool)
     }
 
-    /// Refuses a device whose chunks are sorted into more groups than its pool has. While a recovery lasts the pool may
-    /// still get them, by what devices report.
+    /// Rejects a device whose store has more PGs than its pool. This is allowed during a recovery, when device reports
+    /// can still raise the pool's PG count.
     pub(super) fn is_sorted_by_now(&self, object: &str, pool: &Pool, pg_count: u32) -> Result<(), Refusal> {
         if pg_count <= pool.pg_count || self.is_recovering() {
             return Ok(());
@@ -122,7 +122,7 @@ impl State {
     }
 }
 
-/// The first few names, and how many more there are.
+/// Lists the first few names and counts the rest.
 pub(super) fn listed(names: &[String]) -> String {
     let first = names.iter().take(LISTED).map(String::as_str).collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(LISTED) {
@@ -131,7 +131,7 @@ pub(super) fn listed(names: &[String]) -> String {
     }
 }
 
-/// The refusal of a device that knows more groups of its pool than there are: they never become fewer but by a restore.
+/// Returns the error for a device whose store has more PGs than its pool. Only a restore can lower a PG count.
 pub(super) fn sorted_too_finely(object: &str, pool: &Pool, pg_count: u32) -> Refusal {
     let what = format!(
         "its chunks are sorted into {pg_count} placement groups, pool {} has {}: it comes from after the backup that the \
@@ -141,7 +141,7 @@ pub(super) fn sorted_too_finely(object: &str, pool: &Pool, pg_count: u32) -> Ref
     Refusal::new(ErrorCode::Precondition, object, what)
 }
 
-/// The refusal of a process that would look for chunks of a pool in the wrong groups.
+/// Returns the error for a process without split support, which would look for chunks in the wrong PGs.
 pub(super) fn does_not_follow(object: impl Into<String>, pool: &Pool) -> Refusal {
     let what = format!(
         "the placement groups of pool {} have doubled, from {} to {}, and its process does not follow that; upgrade it \
@@ -151,7 +151,7 @@ pub(super) fn does_not_follow(object: impl Into<String>, pool: &Pool) -> Refusal
     Refusal::new(ErrorCode::Precondition, object, what)
 }
 
-/// Whether a pool with `count` groups may be given `asked`.
+/// Checks that a pool with `count` PGs can be split into `asked` PGs.
 fn may_become(object: &str, count: u32, asked: u32) -> Result<(), Refusal> {
     if asked > MAX_PGS_PER_POOL {
         let what = format!("{asked} placement groups: it has {count}, and {MAX_PGS_PER_POOL} is the most there may be");

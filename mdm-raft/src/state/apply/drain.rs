@@ -1,11 +1,10 @@
-//! Devices that are emptied (drained): an operator takes a device, or a whole SDS, out for good. From then on they get no
-//! copies, and those they have move away one after the other (`upkeep::moves`), without any group ever having fewer.
+//! Drains: an operator permanently empties a device or a whole SDS. Draining devices receive no replicas, and their
+//! replicas move away one by one (`upkeep::moves`) without reducing the redundancy of any placement group (PG).
 //!
-//! What is proven first, in the log's order: the devices of each pool that would be left can take it all, apart from one
-//! another (I5) and with room for what is stored and for what was promised. All is what every device of the pool that is
-//! being emptied still holds, also for a protected maintenance: a server without copies may be the only place that an
-//! earlier drain was promised. The same holds when an empty device leaves its pool. What comes in between later, the jobs
-//! say (`drain_waits_for`).
+//! A drain is first checked, in log order: the remaining devices of each pool must have enough fault domains (I5) and
+//! enough capacity for both stored and provisioned data. The check covers every draining device of the pool, including
+//! those in protected maintenance, because an empty server may be the only target of an earlier drain. The same check
+//! runs when an empty device leaves its pool. Obstacles that arise later are reported by the job (`drain_waits_for`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +21,7 @@ use crate::{
     },
 };
 
-/// Groups that a refusal names one by one.
+/// Maximum number of PGs listed in an error message.
 const NAMED: usize = 10;
 
 impl State {
@@ -44,7 +43,7 @@ impl State {
                 });
             }
             for id in own {
-                // What a protected maintenance has moved away stays away until that is over.
+                // A device in protected maintenance keeps draining until the maintenance ends.
                 let lent = self.devices.get(id).and_then(|device| self.sds.get(device.sds)?.protected);
                 self.devices.update(id, |device| (device.draining, device.lent) = (lent, lent.is_some()));
             }
@@ -69,7 +68,7 @@ impl State {
             }
             self.nothing_comes_to(&devices);
         }
-        // Pools that hold nothing yet are placed anew, without them or with them again.
+        // Pools that hold no data yet are placed again, without the drained devices or, after a cancel, with them.
         pools.into_iter().for_each(|pool| self.place_pool(pool));
         done(0_u64)
     }
@@ -86,20 +85,20 @@ impl State {
         Deed::new(kind, object, what)
     }
 
-    /// Whether an operator wants it empty for itself, not for a maintenance of its server.
+    /// Returns whether a device is draining permanently, as opposed to for a protected maintenance of its server.
     fn is_drained_for_good(&self, id: DeviceId) -> bool {
         self.devices.get(id).is_some_and(|device| device.draining.is_some() && !device.lent)
     }
 
-    /// Ends the moves of copies to these devices.
+    /// Cancels all replica moves that target these devices.
     pub(super) fn nothing_comes_to(&mut self, devices: &BTreeSet<DeviceId>) {
         let comes = |pg: &&Pg| pg.newcomer().is_some_and(|device| devices.contains(&device));
         let comes: Vec<PgId> = self.pgs.values().filter(comes).map(|pg| pg.id).collect();
         comes.into_iter().for_each(|pg| self.call_off_one(pg));
     }
 
-    /// Whether the other `candidates` of their pools can take what these devices have, and those that are being emptied
-    /// already, as far as is known how much that is.
+    /// Checks that the remaining `candidates` of each pool can take the replicas of `gone` and of all devices that are
+    /// already draining. Stored bytes are checked only for pools listed in `used`.
     pub(super) fn can_do_without(
         &self,
         gone: &BTreeSet<DeviceId>,
@@ -117,11 +116,12 @@ impl State {
         })
     }
 
-    /// Refuses that an empty device leaves its pool while others are being emptied that have no place without it.
+    /// Rejects removing an empty device from its pool if a drain in progress needs it as a target.
     pub(super) fn drains_can_do_without(&self, id: DeviceId) -> Result<(), Refusal> {
         let Some(pool) = self.devices.get(id).and_then(|device| device.pool) else { return Ok(()) };
         let candidates = self.candidates_in_the_end(pool);
-        // One that holds something is refused for that, and one that may be given nothing is no place for a drain.
+        // A device with replicas is rejected by the caller, and a device that is no candidate is no drain target
+        // anyway.
         if self.copies_on(id) > 0 || !candidates.iter().any(|candidate| candidate.device == id) {
             return Ok(());
         }
@@ -145,7 +145,7 @@ impl State {
         Ok((format!("sds {}", drain.sds), self.devices_of(id).map(|device| device.id).collect()))
     }
 
-    /// Whether the `rest` of a pool's devices can take what all have that are to be empty.
+    /// Checks that the `rest` of a pool's devices can take all replicas of the `emptied` ones.
     fn can_take(
         &self,
         pool: PoolId,
@@ -193,14 +193,15 @@ impl State {
         Ok(())
     }
 
-    /// Ends moves of copies away from these devices; what was copied so far is dropped by who has it.
+    /// Cancels replica moves whose source device matches `of`. The targets drop the data copied so far.
     pub(super) fn call_off(&mut self, of: impl Fn(&Self, DeviceId) -> bool) {
         let ends = |pg: &&Pg| pg.leaving.is_some_and(|device| of(self, device));
         let moving: Vec<PgId> = self.pgs.values().filter(ends).map(|pg| pg.id).collect();
         moving.into_iter().for_each(|pg| self.call_off_one(pg));
     }
 
-    /// S11: as long as a lost newcomer might yet have been chosen, it kept its place.
+    /// Cancels a PG's replica move if its target is down. Until activation the target had to stay, because it could
+    /// still have been chosen as primary (S11).
     pub(super) fn call_off_to_lost(&mut self, id: PgId) {
         let is_there = |device| self.devices.get(device).is_some_and(|device| device.alive);
         let lost = self.pgs.get(id).and_then(Pg::newcomer).is_some_and(|newcomer| !is_there(newcomer));

@@ -1,4 +1,4 @@
-//! Fault sets: SDSs that fail together, so that no two copies of a group are in one of them (I5).
+//! Fault sets: SDSs that fail together. No two replicas of a placement group are in the same fault set (I5).
 
 use pflex_proto::ids::{DomainId, FaultSetId};
 
@@ -27,7 +27,7 @@ impl State {
         Deed::new("fault-set.create", format!("fault-set {}", create.name), "created")
     }
 
-    /// The fault set that an SDS of this domain names, made when there is none.
+    /// Returns the fault set with this name in `domain`, creating it if necessary.
     pub(super) fn fault_set_or_new(&mut self, domain: DomainId, name: &str) -> Result<FaultSetId, Refusal> {
         let name = validate::name("fault-set", name)?;
         match self.fault_set_by_name(&name) {

@@ -1,8 +1,8 @@
-//! The status of components, how often it changed, and the samples of both.
+//! Component status, flap counters and periodic health samples.
 //!
-//! Who keeps failing is taken back later and later (S23): a server that comes and goes costs its groups a resync each
-//! time, and the clients a pause. Nobody is kept out whose copy is the only one: then waiting would cost data, not spare
-//! work.
+//! A flapping server or device is readmitted with exponential backoff (S23), because each failure costs its placement
+//! groups a resync and its clients a pause. There is no delay if it has the only replica of a placement group: waiting
+//! would then keep data unavailable.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ use crate::{
 const CLOCK: &str = "component.clock";
 
 impl State {
-    /// One transition; refused when the component is not there.
+    /// Records one status transition. Rejects an unregistered component.
     pub(super) fn set_status(&mut self, context: Context, command: &proto::SetComponentStatus) -> Effect {
         let (component, status, why) = checked(command)?;
         if !self.is_registered(component) {
@@ -46,7 +46,7 @@ impl State {
         Deed::new("component.status", object, format!("is {status}: {}", set.why)).severe(severity)
     }
 
-    /// All transitions of one look.
+    /// Records all status transitions from one health scan.
     pub(super) fn set_statuses(&mut self, context: Context, command: &proto::SetStatuses) -> Effect {
         if command.entries.len() > MAX_BATCH {
             return Err(validate::limit("components", MAX_BATCH, "transitions in one command"));
@@ -61,7 +61,7 @@ impl State {
         done(0_u64)
     }
 
-    /// Components whose status changed in one look, as one deed.
+    /// Builds one audit event for all components whose status changed in one scan.
     pub(super) fn set_statuses_deed(&self, set: &proto::SetStatuses) -> Deed {
         let label = |entry: &proto::SetComponentStatus| {
             format!("{} {}", kind_word(entry.kind()), self.component_name(entry.kind(), entry.id))
@@ -69,7 +69,7 @@ impl State {
         let says = |entry: &proto::SetComponentStatus| {
             format!("is {}: {}", entry.status().as_str_name().trim_start_matches("STATUS_"), entry.why)
         };
-        // Only what this command has changed.
+        // Only the entries that this command changed.
         let changed: Vec<_> = set
             .entries
             .iter()
@@ -85,7 +85,7 @@ impl State {
         let mut deeds: Vec<Deed> = changed.iter().map(deed).collect();
         match deeds.len() {
             1 => deeds.remove(0),
-            // Thousands at once would be a large row; each component's own row has its words.
+            // Thousands of parts would make a large row, and each component's health row already has the reason.
             _ => Deed { parts: Vec::new(), ..Deed::of_several("component.status", deeds) },
         }
     }
@@ -98,14 +98,14 @@ impl State {
         }
     }
 
-    /// Records a transition; the same status again is none.
+    /// Records a status transition. Does nothing if the status is unchanged.
     pub(super) fn note_status(&mut self, context: Context, component: Component, status: Status, why: String) {
-        // Who is stopped on purpose is not flapping.
+        // A server in maintenance is not flapping.
         let planned = component.kind == Kind::Sds && self.is_in_maintenance(component.id.into());
         self.note_transition(context, component, (status, why), planned);
     }
 
-    /// A component ends because it was told to.
+    /// Records a planned shutdown, which does not count as a failure.
     pub(super) fn note_planned_stop(&mut self, context: Context, component: Component, why: String) {
         self.note_transition(context, component, (Status::Down, why), true);
     }
@@ -131,7 +131,7 @@ impl State {
         self.health.put(Health { status, since, why, revision, losses, ..before });
     }
 
-    /// Wall clocks that are off, or are right again. Who has gone meanwhile is passed over.
+    /// Records wall clocks that are skewed or back in tolerance. Skips components that were removed in the meantime.
     pub(super) fn judge_clock(&mut self, context: Context, judge: &proto::JudgeClock) -> Effect {
         if judge.verdicts.len() > MAX_BATCH {
             return Err(validate::limit("components", MAX_BATCH, "clocks in one command"));
@@ -150,7 +150,7 @@ impl State {
         done(0_u64)
     }
 
-    /// Clocks of which something new is known, as one deed.
+    /// Builds one audit event for all changes in clock skew, or `None` if there were none.
     pub(super) fn judge_clock_deed(&self) -> Option<Deed> {
         let deed = |(component, before, now): (Component, Option<&Health>, Option<&Health>)| {
             let (before, now) = (before.and_then(|health| health.clock_ahead_ms), now?.clock_ahead_ms);
@@ -165,39 +165,39 @@ impl State {
         if deeds.len() > 1 { Some(Deed { parts: Vec::new(), ..Deed::of_several(CLOCK, deeds) }) } else { deeds.pop() }
     }
 
-    /// A device was lost by itself.
+    /// Records a failure of a single device while its SDS stayed up.
     pub(super) fn note_device_loss(&mut self, context: Context, device: DeviceId) {
         self.devices.update(device, |device| device.losses.note(context.log_time));
     }
 
-    /// Until when an SDS is kept out; none when it may be taken back now.
+    /// Returns the end of an SDS's readmission delay, or `None` if it may be readmitted now.
     pub fn sds_kept_out(&self, id: SdsId, now: LogTime) -> Option<LogTime> {
         let health = self.health.get(Component { kind: Kind::Sds, id: id.get() })?;
         let until = self.kept_out(&health.losses, now)?;
         (!self.is_last_hope(|pg| pg.complete().iter().any(|member| member.sds == id))).then_some(until)
     }
 
-    /// As of an SDS: a device that fails by itself.
+    /// Returns the end of a device's readmission delay, or `None` if it may be readmitted now.
     pub fn device_kept_out(&self, id: DeviceId, now: LogTime) -> Option<LogTime> {
         let until = self.kept_out(&self.devices.get(id)?.losses, now)?;
         (!self.is_last_hope(|pg| pg.is_complete_on(id))).then_some(until)
     }
 
     fn kept_out(&self, losses: &Losses, now: LogTime) -> Option<LogTime> {
-        // After a restore everybody is waited for.
+        // A recovery needs every server, so there is no delay.
         if self.is_recovering() {
             return None;
         }
         losses.kept_out_until(self.settings().get(Setting::ReadmissionMost)).filter(|until| now < *until)
     }
 
-    /// Whether one of these groups has no live in-sync copy.
+    /// Returns whether any placement group matching `wanted` has no live in-sync replica.
     fn is_last_hope(&self, wanted: impl Fn(&Pg) -> bool) -> bool {
         let lost = |pg: &Pg| !pg.config.in_sync.iter().any(|member| self.is_alive(member));
         self.pgs.values().any(|pg| wanted(pg) && lost(pg))
     }
 
-    /// Keeps a sample of all components and of the sums, and forgets the oldest. Not an event: it is its own record.
+    /// Stores a sample of heartbeat statistics and cluster metrics, and drops the oldest. Creates no audit event.
     pub(super) fn record_sample(&mut self, context: Context, command: &proto::RecordSample) -> Effect {
         if command.heartbeats.len() > MAX_BATCH {
             return Err(validate::limit("sample", MAX_BATCH, "components in one sample"));
@@ -223,7 +223,7 @@ impl State {
         }
         for journal in &command.journals {
             let id = DeviceId(journal.device_id);
-            // Of an earlier life, or of one that has been emptied since, it says nothing.
+            // Ignore a journal position from an earlier incarnation, such as one from before a reinitialisation.
             let is_news = |device: &Device| {
                 device.incarnation.get() == journal.incarnation && device.journal_groups < journal.groups
             };

@@ -1,4 +1,4 @@
-//! The cluster's authority, and how processes become a part of the cluster: each by a token that is good once.
+//! The cluster's certificate authority (CA), and the single-use join tokens with which processes enter the cluster.
 
 use pflex_common::certificate::Part;
 use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
@@ -18,11 +18,11 @@ use crate::{
     },
 };
 
-/// The domain of a cluster's first server, if nobody made another.
+/// Name of the protection domain that is created at bootstrap.
 const FIRST_DOMAIN: &str = "default";
 
 impl State {
-    /// What a cluster that is secured from the first moment begins with.
+    /// Creates the administrator, CA and default domain of a cluster that is secured from bootstrap.
     pub(super) fn found(&mut self, context: Context, founding: &proto::Founding) -> Result<(), Refusal> {
         let missing = || validate::invalid("cluster", "its founding has no authority");
         let create = proto::CreateUser {
@@ -30,7 +30,7 @@ impl State {
             role: proto::Role::Admin.into(),
             password_hash: founding.password_hash.clone(),
         };
-        // Nothing may be refused after the first effect.
+        // Validate first: a command must not be rejected after it has changed the state.
         let authority = founding.authority.as_ref().ok_or_else(missing)?;
         self.is_next_authority(authority)?;
         self.create_user(context, &create)?;
@@ -39,14 +39,14 @@ impl State {
         Ok(())
     }
 
-    /// Another authority signs from now on. Those before it stay trusted, and the oldest goes when there are too many.
+    /// Installs a new signing CA. Earlier CAs stay trusted, and the oldest is dropped when there are too many.
     pub(super) fn make_authority(&mut self, context: Context, make: &proto::MakeAuthority) -> Effect {
         self.is_next_authority(make)?;
         self.may_forget_an_authority(context)?;
         let generation = Generation(make.generation);
         let (certificate, made_at_ms) = (make.certificate.clone(), context.wall_time_ms);
         let before: Vec<Generation> = self.authorities.values().map(|authority| authority.generation).collect();
-        // What signed before signs no more: whoever copies the state now has one key less.
+        // Earlier CAs no longer sign, so delete their keys to limit what a copy of the state exposes.
         let keys = before.iter().filter(|old| self.authority_keys.contains(**old)).copied().collect::<Vec<_>>();
         keys.into_iter().for_each(|old| drop(self.authority_keys.remove(old)));
         let too_many = (before.len() + 1).saturating_sub(MAX_AUTHORITIES);
@@ -57,7 +57,7 @@ impl State {
         done(u64::from(make.generation))
     }
 
-    /// Too many are trusted, and the oldest would go: not while processes may have no certificate but of that one.
+    /// Rejects a rotation that would drop the oldest CA while processes may still depend on its certificates.
     fn may_forget_an_authority(&self, context: Context) -> Result<(), Refusal> {
         let Some(newest) = self.authorities.values().next_back().filter(|_| self.authorities.len() >= MAX_AUTHORITIES)
         else {
@@ -102,7 +102,7 @@ impl State {
         Deed::new("cluster.authority", "cluster", what)
     }
 
-    /// Who has only its certificates is a stranger from then on. The one that signs stays.
+    /// Stops trusting a CA, which invalidates the certificates it issued. The signing CA cannot be dropped.
     pub(super) fn drop_authority(&mut self, context: Context, drop: &proto::DropAuthority) -> Effect {
         let (generation, object) = (Generation(drop.generation), format!("authority {}", drop.generation));
         let newest = self.authorities.values().next_back().map(|newest| (newest.generation, newest.since));
@@ -169,7 +169,7 @@ impl State {
         if self.join_tokens.len() - over.len() >= MAX_JOIN_TOKENS {
             return Err(validate::limit("join token", MAX_JOIN_TOKENS, "join tokens"));
         }
-        // Those that are over are remembered for who comes late, until there are many.
+        // Expired tokens are kept, so that a late joiner gets a precise error, until the table is full.
         let spare = (self.join_tokens.len() + 1).saturating_sub(MAX_JOIN_TOKENS);
         over.into_iter().take(spare).for_each(|id| drop(self.join_tokens.remove(id)));
         let id = JoinTokenId(context.revision.get());
@@ -207,7 +207,8 @@ impl State {
         Deed::new("join-token.delete", "cluster", "deleted a token; nobody joins with it")
     }
 
-    /// The process becomes what its token says. A repeat by the same process changes nothing and has the same answer.
+    /// Admits a process in the role that its token grants. A retry by the same process changes nothing and gets the
+    /// same answer.
     pub(super) fn join(&mut self, context: Context, join: &proto::Join) -> Effect {
         let part = part("join", join.part())?;
         validate::text("join", "address", &join.from)?;
@@ -241,13 +242,13 @@ impl State {
         Deed::new("component.join", who.clone(), format!("joined from {} with a token", join.from)).by(who)
     }
 
-    /// The number of an MDM that there is, by the name that it has in lists; not of one that was removed.
+    /// Returns the id for a name such as `mdm1`, or `None` if that MDM is unknown or was removed.
     fn mdm_named(&self, name: &str) -> Option<u64> {
         let id: u64 = name.strip_prefix("mdm")?.parse().ok()?;
         (self.knows_mdm(MdmId(id)) && !self.is_removed_mdm(MdmId(id))).then_some(id)
     }
 
-    /// Its number belongs to its store from now on (S18); it becomes a member when it runs.
+    /// Binds a new MDM's id to its store (S18). The MDM becomes a Raft member once it runs.
     fn joins_as_mdm(&mut self, join: &proto::Join) -> Result<u64, Refusal> {
         let missing = || validate::invalid("join", "an mdm needs a number and a store");
         let given = join.mdm.as_ref().filter(|mdm| mdm.id != 0).ok_or_else(missing)?;
@@ -263,8 +264,8 @@ impl State {
         Ok(given.id)
     }
 
-    /// A name in the token may be that of a component that exists: it gets a new certificate. One that the process says may not,
-    /// or any token would do for any component.
+    /// Creates or finds the joining SDS or SDC. A name in the token may be that of an existing component, which then
+    /// gets a new certificate. A name chosen by the process must be new, or any token could impersonate any component.
     fn joins_as_component(&mut self, token: &JoinToken, join: &proto::Join) -> Result<u64, Refusal> {
         let if_not_exists = !token.name.is_empty();
         let name = match (token.name.as_str(), join.name.as_str()) {
@@ -289,7 +290,8 @@ impl State {
         }
     }
 
-    /// A console whose token names an existing one takes its place, and the certificate of that one is void.
+    /// Admits a console. If the token names an existing console, that one is replaced and its certificate becomes
+    /// invalid.
     fn joins_as_console(&mut self, token: &mut JoinToken) -> u64 {
         if token.name.is_empty() {
             token.name = self.free_name(Part::Mgmt);
@@ -303,7 +305,7 @@ impl State {
         self.join_tokens.values().find(|token| token.console() == Some(name)).map(|token| token.id)
     }
 
-    /// `sds1`, or the next one that nobody has or had.
+    /// Returns the first name such as `sds1` that is neither a current nor a former name.
     fn free_name(&self, part: Part) -> String {
         let is_free = |name: &String| match part {
             Part::Sds => self.sds_by_name(name).is_none() && self.sds_formerly(name).is_none(),
@@ -315,7 +317,7 @@ impl State {
     }
 }
 
-/// How long, in milliseconds, until every process that runs has a certificate of the authority made at `since`.
+/// Returns the milliseconds until every running process has a certificate from the CA created at `since`.
 fn overlap_left(since: LogTime, context: Context) -> u64 {
     since.get().saturating_add(AUTHORITY_OVERLAP_MS).saturating_sub(context.log_time.get())
 }

@@ -1,8 +1,9 @@
-//! Servers that were given up at the end of a recovery, and return after all (S19).
+//! Servers that were declared lost at the end of a recovery and return later (S19).
 //!
-//! A server cannot tell whether the others went on without it. So a pool that the recovery leaves with an unavailable placement
-//! group waits, and so do its returning servers: until every awaited device of the pool has reported, or the operator gives the
-//! rest up a second time. The newest configuration wins then, in whatever order they came.
+//! A server cannot tell whether the others continued without it. So if the recovery leaves a pool with an unavailable
+//! placement group, the pool and its returning servers wait until every missing device of the pool has reported, or the
+//! operator declares the rest lost a second time. The newest configuration then wins, regardless of the order of the
+//! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +19,12 @@ use crate::{
 };
 
 impl State {
-    /// The pools that wait for servers, each with a sentence that says for whom and what to do.
+    /// Returns the pools that wait for servers, each with a message that names those servers and the remedy.
     pub fn pools_waiting_for_servers(&self) -> Vec<(PoolId, String)> {
         self.waiting_pools().into_iter().map(|pool| (pool, self.describe_wait(pool))).collect()
     }
 
-    /// Whether a server has reported all its awaited devices, and is not registered yet.
+    /// Returns whether a server has reported for all its awaited devices but has not registered yet.
     pub fn has_returned(&self, sds: SdsId) -> bool {
         let mut awaited = self.devices_of(sds).filter(|device| device.awaited).peekable();
         awaited.peek().is_some() && awaited.all(|device| device.reported_by.is_some())
@@ -38,8 +39,9 @@ impl State {
         Err(Refusal::new(ErrorCode::ReportFirst, format!("sds {sds}"), self.describe_wait(pool)))
     }
 
-    /// At the end of a recovery: a pool with an unavailable placement group cannot serve its volumes anyway. Its other placement
-    /// groups stay closed too if a missing server may have newer data of them, which serving would overwrite.
+    /// Runs at the end of a recovery. A pool with an unavailable placement group cannot serve its volumes anyway, so
+    /// its other placement groups also stay closed if a missing server may have newer data, which serving would
+    /// overwrite.
     pub(super) fn close_incomplete_pools(&mut self) {
         let away = |pg: &Pg| -> Vec<Member> {
             let silent = self.choice_for(pg.id).into_iter().flat_map(|choice| choice.silent);
@@ -55,7 +57,7 @@ impl State {
         }
     }
 
-    /// After the report of a device: reopens its pool if no other device is missing.
+    /// Reopens the pool of a device that has just reported, if no other device is missing.
     pub(super) fn reopen_if_complete(&mut self, device: DeviceId) {
         let pool = self.devices.get(device).and_then(|device| device.pool);
         if let Some(pool) = pool.filter(|pool| self.holds_back(*pool) && self.missing_servers(*pool).is_empty()) {
@@ -63,7 +65,8 @@ impl State {
         }
     }
 
-    /// `end-recovery` after the recovery: reopens the waiting pools whose missing servers are all in `without`.
+    /// Handles `end-recovery` after the recovery has ended: reopens the waiting pools whose missing servers are all in
+    /// `without`.
     pub(super) fn give_up_again(&mut self, without: &[String]) -> Effect {
         let waiting = self.waiting_pools();
         let Some(first) = waiting.first().copied() else {

@@ -1,9 +1,11 @@
-//! Trees that are reported after the recovery has ended, by servers that were given up and return after all (L13).
+//! Volume trees reported after the end of a recovery, by servers that were declared lost and return later (L13).
 //!
-//! A pool is *dormant* while it waits for such servers and none of its valid copies is back. Nothing of it has been read or written
-//! since the restore, so reports can still replace its trees. They do in the command that brings the first copy back.
+//! A pool is *dormant* while it waits for such servers and none of its valid replicas is back. It has served no IO
+//! since the restore, so reports can still replace its trees. That happens in the command that brings the first replica
+//! back.
 //!
-//! **Invariant:** the trees of a dormant pool get no new volumes, cuts or moves, which the reports would not have.
+//! **Invariant:** the trees of a dormant pool get no new volumes, snapshot barriers or migrations, which the reports
+//! would lack.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +24,8 @@ use crate::{
 };
 
 impl State {
-    /// See the module.
+    /// Returns whether a pool has served no IO since the restore, has no valid replica back, and still waits for a
+    /// device.
     pub(in crate::state) fn is_dormant(&self, pool: PoolId) -> bool {
         self.pgs_of(pool).next().is_some()
             && self.pgs_of(pool).all(|pg| self.is_unserved(pg))
@@ -63,8 +66,9 @@ impl State {
         self.forget_known_trees();
     }
 
-    /// At the end of each apply: a pool that has been served never becomes dormant again, whatever it loses later. In a cluster that
-    /// a release without catalogs has restored, pools without trees keep their rows, as they do on members of that release.
+    /// Drops the recovery reports of served placement groups at the end of each apply, so that a served pool never
+    /// becomes dormant again. In a cluster restored by a release without catalogs, pools without trees keep their
+    /// reports, as they do on members of that release.
     pub(super) fn forget_reports_of_served_groups(&mut self) {
         if self.group_reports.is_empty()
             || (self.pgs.changes().next().is_none() && self.trees.changes().next().is_none())
@@ -80,7 +84,7 @@ impl State {
         }
     }
 
-    /// Reports stay only for dormant pools, so that an older one that comes later does not win.
+    /// Drops reported trees, except in dormant pools, where they keep an older report that arrives later from winning.
     pub(super) fn forget_known_trees(&mut self) {
         let dormant = self.dormant_pools();
         let done = self.known_trees.values().filter(|known| !dormant.contains(&known.tree.pool));
@@ -89,7 +93,7 @@ impl State {
         }
     }
 
-    /// The volumes that wrote a layer which this report tells of too late: their pool is in use again without it.
+    /// Returns the volumes for which this report has an unknown head layer, although their pool is already back in use.
     pub(super) fn reported_too_late(&self, report: &proto::ReportGroups) -> Vec<String> {
         if self.is_recovering() {
             return Vec::new();

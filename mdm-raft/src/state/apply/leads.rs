@@ -1,6 +1,7 @@
-//! Leads that go to another in-sync copy, because servers that returned or came lead too little. Both copies have every
-//! acknowledged write, so nothing is copied; the new primary waits for what it granted the old one, which hands it back at
-//! once (S6). Who leads what is the planner's (`upkeep::leads`); here each move is judged by itself, in the log's order.
+//! Transfers primary roles to other in-sync replicas, for example to servers that returned or were added. Both replicas
+//! have every acknowledged write, so no data is copied. The new primary waits for the lease it granted to the old one,
+//! which returns it at once (S6). The planner (`upkeep::leads`) chooses the transfers; this module validates each one
+//! in log order.
 
 use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
 
@@ -11,7 +12,7 @@ use crate::{
 };
 
 impl State {
-    /// All moves of a command, in its order.
+    /// Applies the primary transfers of a command in order. Each is accepted or rejected individually.
     pub(super) fn move_leads(&mut self, command: &proto::MoveLeads) -> Effect {
         let pool = PoolId(command.pool_id);
         let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
@@ -42,7 +43,7 @@ impl State {
         Deed::new("pg.lead", format!("pool {pool}"), self.leads_moved(moves.into_reach))
     }
 
-    /// Who leads a group after a move, or why it may not.
+    /// Returns the new primary of a placement group, or the reason why the transfer is rejected.
     fn leads_next(&self, id: PgId, step: &proto::LeadMove) -> Result<DeviceId, String> {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let (config, to) = (&pg.config, DeviceId(step.to_device_id));
@@ -50,7 +51,7 @@ impl State {
             return Err(format!("the epoch is {}, not {}", config.epoch, step.expected_epoch));
         }
         match config.primary {
-            // Also during a recovery (S19), and while it is frozen (S12).
+            // This also covers a recovery (S19) and a frozen placement group (S12).
             None => return Err("nobody serves it".to_owned()),
             Some(primary) if primary == to => return Err(format!("device {to} leads it already")),
             Some(_) => {}

@@ -1,4 +1,4 @@
-//! What stands for people in calls: logins, the keys of programs, and codes to log in with.
+//! User credentials: login sessions, API keys and one-time login codes.
 
 use pflex_proto::ids::LogTime;
 
@@ -62,7 +62,7 @@ impl State {
         done(id.0)
     }
 
-    /// The answer says how many ended.
+    /// Ends one login session, or all sessions of a user. The answer is the number of sessions ended.
     pub(super) fn end_logins(&mut self, end: &proto::EndLogins) -> Effect {
         let user = Some(UserId(end.user_id)).filter(|user| user.0 != 0);
         let ended = self.remove_credentials(|one| {
@@ -119,7 +119,7 @@ impl State {
         self.credentials.values().find(|one| matches!(&one.kind, CredentialKind::Key { name: key, .. } if key == name))
     }
 
-    /// Those whose time is over make room, because only here room may be missing.
+    /// Stores a new credential. Expired credentials are purged here, the only place where the table can be full.
     fn new_credential(
         &mut self,
         context: Context,

@@ -1,14 +1,15 @@
-//! Maintenance of an SDS: an operator stops it for a while and starts it again, and nothing is made of its absence.
+//! SDS maintenance mode: an operator stops a server temporarily without triggering a rebuild.
 //!
-//! What is promised when it is entered is proven here, in the log's order, so nothing can come between: each group that has
-//! an in-sync copy on the SDS has another one, in service and on an SDS that is not in maintenance. In the same step the
-//! SDS gives up its leads; what it granted as a primary it hands back itself. From then on its copies keep their places
-//! however long it is away (`homes`), no new ones are placed there, and its losses are not held against it (S23).
+//! The safety condition is checked here, in log order, so no other command can intervene: every placement group (PG)
+//! with an in-sync replica on the SDS has another live in-sync replica on an SDS that is not in maintenance. The same
+//! command moves the SDS's primary roles away; the SDS returns its leases itself. During maintenance its replicas stay
+//! assigned however long it is down (`homes`), it receives no new replicas, and its outages do not count as flapping
+//! (S23).
 //!
-//! A protected one costs no redundancy: first its devices are lent to it, which is a drain that ends with the maintenance, so
-//! all copies move elsewhere (`upkeep::moves`) and no group ever has fewer. It is entered when none is left, which the
-//! leader says (`upkeep::maintenance`) and apply proves again. Its end gives the devices back, and a rebalance their shares:
-//! once they are in service, should the server still be down (`State::follow_jobs`).
+//! Protected maintenance keeps full redundancy. The devices are first drained temporarily (`lent`), so all replicas
+//! move elsewhere (`upkeep::moves`). The SDS enters maintenance when it is empty, which the leader detects
+//! (`upkeep::maintenance`) and apply checks again. On exit the drain ends, and a rebalance refills the devices once
+//! they are in service (`State::follow_jobs`).
 
 use std::collections::BTreeSet;
 
@@ -23,11 +24,12 @@ use crate::{
     },
 };
 
-/// Groups that a refusal names one by one.
+/// Maximum number of PGs listed in an error message.
 const NAMED: usize = 10;
 
 impl State {
-    /// Said again, it proves again: who is about to stop the server asks whether that still costs nothing.
+    /// Puts an SDS into maintenance. Repeating the command repeats the safety check, so an operator can confirm that
+    /// stopping the server is still safe.
     pub(super) fn enter_maintenance(&mut self, context: Context, enter: &proto::EnterMaintenance) -> Effect {
         let id = self.named_sds(&enter.name)?.id;
         let object = format!("sds {}", enter.name);
@@ -78,7 +80,7 @@ impl State {
         Deed::new("sds.maintenance", format!("sds {}", enter.name), what)
     }
 
-    /// Its copies begin to move elsewhere, unless the other devices cannot take them.
+    /// Starts the temporary drain for a protected maintenance. Fails if the other devices cannot take the replicas.
     fn prepare_maintenance(&mut self, id: SdsId, since: Moment, used: &[proto::PoolUse]) -> Result<(), String> {
         let devices: BTreeSet<DeviceId> = self.devices_of(id).map(|device| device.id).collect();
         let copies = self.copies_of(id);
@@ -97,7 +99,7 @@ impl State {
             }
         }
         self.nothing_comes_to(&devices);
-        // Pools that hold nothing yet are placed anew, without them.
+        // Pools that hold no data yet are placed again without these devices.
         self.pools_of(&devices).into_iter().for_each(|pool| self.place_pool(pool));
         Ok(())
     }
@@ -114,7 +116,7 @@ impl State {
         for device in &devices {
             self.devices.update(*device, |device| {
                 if away && !device.alive {
-                    // It was expected to be away until now.
+                    // The downtime was planned, so the rebuild delay starts now.
                     device.lost_at = Some(context.log_time);
                 }
                 if std::mem::take(&mut device.lent) {
@@ -123,7 +125,7 @@ impl State {
             });
         }
         self.call_off(|state, leaving| devices.contains(&leaving) && !state.is_draining(leaving));
-        // Pools that hold nothing yet may use it again.
+        // Pools that hold no data yet may use these devices again.
         self.pools_of(&devices).into_iter().for_each(|pool| self.place_pool(pool));
         done(id.get())
     }
@@ -132,7 +134,7 @@ impl State {
         Deed::new("sds.maintenance", format!("sds {}", exit.name), "is not in maintenance any more")
     }
 
-    /// Copies that an SDS has a place for.
+    /// Returns the number of replicas assigned to an SDS.
     pub fn copies_of(&self, id: SdsId) -> usize {
         self.devices_of(id).map(|device| self.copies_on(device.id)).sum()
     }
@@ -141,12 +143,12 @@ impl State {
         devices.iter().filter_map(|id| self.devices.get(*id)?.pool).collect()
     }
 
-    /// Whether an operator has said that this SDS is down for a while, or is about to be.
+    /// Returns whether an SDS is in maintenance mode.
     pub fn is_in_maintenance(&self, id: SdsId) -> bool {
         self.sds.get(id).is_some_and(|sds| sds.maintenance.is_some())
     }
 
-    /// The in-sync copies of a group that go on when an SDS stops, and every other one that is in maintenance.
+    /// Returns the in-sync replicas of a PG that keep serving if SDS `id` and all SDSs in maintenance stop.
     pub(in crate::state) fn stays_without(&self, pg: &Pg, id: SdsId) -> Vec<Member> {
         let stays = |member: &&Member| member.sds != id && self.is_alive(member) && !self.is_in_maintenance(member.sds);
         pg.config.in_sync.iter().filter(stays).copied().collect()
@@ -157,7 +159,7 @@ impl State {
     }
 }
 
-/// Whether a group has an in-sync copy on an SDS.
+/// Returns whether a PG has an in-sync replica on an SDS.
 pub(in crate::state) fn is_on(pg: &Pg, id: SdsId) -> bool {
     pg.config.in_sync.iter().any(|member| member.sds == id)
 }

@@ -1,18 +1,18 @@
-//! Copies that get another place. A command names the moves of one pool and why they are made; each is judged by itself
-//! against the epoch that its planner saw (compare-and-set), and one that is accepted raises that epoch.
+//! Replica moves. A command lists the moves of one pool and their kind. Each move is a compare-and-set on the placement
+//! group (PG) epoch that the planner saw, and raises that epoch if accepted.
 //!
-//! **Lost**: away from a device that is out of service. Such a copy misses writes, and would miss none the less if
-//! it came back, so giving up its place costs no redundancy: `in_sync` and the primary stay as they are, and the new
-//! device is a joiner, which the primary fills and proposes like any other (S3). What is still in sync never moves this
-//! way, alive or not: where no copy is alive, the lost ones are the only ones that have the writes, and they keep their
-//! places until one of them is back and serves. Only then the others, which left the in-sync set at that moment, may go.
+//! **Lost**: replaces a replica whose device is out of service. That replica is out of sync and would still be if it
+//! returned, so dropping it costs no redundancy. `in_sync` and the primary are unchanged, and the primary resyncs and
+//! proposes the new replica like any other (S3). An in-sync replica never moves this way, alive or not. If no replica
+//! is alive, the lost ones hold the only copies of the writes, and they stay assigned until one of them returns and
+//! serves. The others then leave the in-sync set and may be replaced.
 //!
-//! **Drain** and **balance**: away from a living device, whose copy stays in sync until the new one is (`state::moving`).
-//! Only groups that lack nothing move this way: what is missing is filled first.
+//! **Drain** and **balance**: moves a replica off a live device. The source stays in sync until the target is
+//! (`state::moving`). Only fully redundant PGs move this way: missing replicas are rebuilt first.
 //!
-//! **No room**: a device in service could not take what it was to be filled with, as the primary of the group says. A move
-//! there is called off; a copy that was missing gets another place if there is one, and else stays where it cannot be
-//! filled. The device is remembered and given nothing for a while (`NoRoom`), so nothing goes there and back for ever.
+//! **No room**: the primary reports that a live target device has no space for the resync. A move to that device is
+//! cancelled. A missing replica gets another target if one exists, and otherwise stays assigned and incomplete. The
+//! device receives no replicas for a backoff period (`NoRoom`), which prevents an endless cycle of moves.
 
 use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
 
@@ -34,7 +34,7 @@ use crate::{
 };
 
 impl State {
-    /// All moves of a command, in its order.
+    /// Applies the moves of a command in order. Each is accepted or rejected individually.
     pub(super) fn move_copies(&mut self, context: Context, command: &proto::MoveCopies) -> Effect {
         let pool = PoolId(command.pool_id);
         let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
@@ -48,13 +48,13 @@ impl State {
             return Err(validate::limit(object, MAX_MOVES, "moves in one command"));
         }
         if self.is_recovering() {
-            // S19: where copies are is only known at its end.
+            // S19: replica locations are known only when the recovery ends.
             return Err(Refusal::new(ErrorCode::Precondition, object, "the recovery after a restore is not over"));
         }
         if kind == proto::MoveKind::Balance {
             let wanted = self.open_job(pool, JobKind::Rebalance).is_some();
             if !wanted && self.pools.get(pool).is_some_and(|pool| pool.left_alone) {
-                // Planned before an operator ended it.
+                // These moves were planned before an operator cancelled the rebalance.
                 return Err(Refusal::new(ErrorCode::Precondition, object, "its rebalance was ended by an operator"));
             }
             self.plan_says(context, pool, command.left);
@@ -90,7 +90,7 @@ impl State {
         Deed::new("pg.move", format!("pool {pool}"), what)
     }
 
-    /// An operator asks for a rebalance, which the leader then plans and carries out, or for its end.
+    /// Starts or cancels a rebalance at an operator's request. The leader plans and executes the moves.
     pub(super) fn rebalance(&mut self, context: Context, rebalance: &proto::Rebalance) -> Effect {
         let pool = self.named_pool(&rebalance.pool)?.id;
         let object = format!("pool {}", rebalance.pool);
@@ -109,13 +109,13 @@ impl State {
             (false, _) if self.is_recovering() => {
                 return Err(Refusal::new(ErrorCode::Precondition, object, "the recovery after a restore is not over"));
             }
-            // Going on already, or being called off, which is over now.
+            // A rebalance is already running, or is being cancelled and now resumes.
             (false, Some(job)) => {
                 self.leave_alone_no_more(pool);
                 let planned = rebalance.planned;
                 self.jobs.update(job, |job| job.planned = job.planned.max(planned));
             }
-            // Nothing to do; a pool that holds nothing is placed anew whenever a device comes.
+            // Nothing to move. A pool without data is placed again whenever a device is added.
             (false, None) if rebalance.planned == 0 || !self.pools.get(pool).is_some_and(|pool| pool.used) => {
                 self.leave_alone_no_more(pool);
             }
@@ -135,7 +135,7 @@ impl State {
         Deed::new("pool.rebalance", format!("pool {}", rebalance.pool), what)
     }
 
-    /// What the planner still has to begin. The first it says opens the job.
+    /// Records how many moves the planner has yet to start. The first such report opens the rebalance job.
     fn plan_says(&mut self, context: Context, pool: PoolId, left: u32) {
         match self.open_job(pool, JobKind::Rebalance).map(|job| (pool, job.id)) {
             Some(job) if self.jobs.get(job).is_some_and(|job| job.planned != left) => {
@@ -148,7 +148,7 @@ impl State {
         }
     }
 
-    /// Where the copies of a group belong after a move, or why it may not be.
+    /// Returns the replica assignment of a PG after a move, or the reason why the move is rejected.
     fn moved(&self, id: PgId, kind: proto::MoveKind, step: &proto::CopyMove) -> Result<Homes, String> {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let (from, to) = (DeviceId(step.from_device_id), DeviceId(step.to_device_id));
@@ -193,7 +193,7 @@ impl State {
         }
         let others = || pg.replicas.iter().copied().filter(|device| *device != from);
         let domain = self.domain_of(target);
-        // I5, of the places of lost copies too: whoever had one may come back to it.
+        // I5 also applies to lost replicas, because their devices may return.
         if let Some(other) = others().find(|other| self.devices.get(*other).map(|d| self.domain_of(d)) == Some(domain))
         {
             return Err(format!("device {to} fails together with device {other}, which has a copy (I5)"));
@@ -222,14 +222,15 @@ impl State {
         if pg.leaving == Some(from) || pg.newcomer() == Some(from) {
             return Err(format!("its copy on device {from} is part of a move already"));
         }
-        // A return raises no epoch of a group that it is not in sync in: the planner may not have seen it.
+        // A returning device does not raise the epoch of a PG where it is out of sync, so the planner may have missed
+        // it.
         if self.devices.get(from).is_some_and(|device| device.alive) {
             return Err(format!("device {from} is in service"));
         }
         Ok(())
     }
 
-    /// Whether a copy on a living device is still to be filled.
+    /// Checks that the replica on `from` is on a live device and still needs a resync.
     fn is_not_filled_on(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
         if pg.config.member(from).is_some() || pg.is_complete_on(from) {
             return Err(format!("its copy on device {from} has everything"));
@@ -243,14 +244,14 @@ impl State {
         Ok(())
     }
 
-    /// One command may name a device many times: that is one finding.
+    /// Starts a device's out-of-space backoff. Repeated reports during the backoff count once.
     fn had_no_room(&mut self, context: Context, id: DeviceId) {
         if self.devices.get(id).is_some_and(|device| device.without_room(context.log_time).is_none()) {
             self.devices.update(id, |device| device.no_room = Some(NoRoom::again(device.no_room, context.log_time)));
         }
     }
 
-    /// Whether a living copy may go once another one is there.
+    /// Checks that a live replica may start moving to another device.
     fn may_leave(&self, pg: &Pg, kind: proto::MoveKind, from: DeviceId) -> Result<(), String> {
         if pg.leaving.is_some() {
             return Err("another copy of it is moving".to_owned());
@@ -268,7 +269,7 @@ impl State {
         }
     }
 
-    /// What a device fails together with.
+    /// Returns the fault domain of a device.
     pub(in crate::state) fn domain_of(&self, device: &Device) -> FaultDomain {
         self.sds.get(device.sds).map_or(FaultDomain::Sds(device.sds), crate::state::model::Sds::fault_domain)
     }

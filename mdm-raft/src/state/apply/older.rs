@@ -1,15 +1,16 @@
-//! S26: a copy that came back without writes that are committed, because its files are older than its membership.
+//! S26: excludes a replica that returned without committed writes because its files were rolled back.
 //!
-//! Its primary, or it itself where it leads, has compared it with the others and says so. It leaves whoever is left, and is no
-//! holder any more (S11), so that it can never be chosen; as a joiner it is filled with what it lacks. If nobody else is alive
-//! the group waits for one that has those writes, until an operator promotes the older copy by force (S12).
+//! The primary, which may be that replica itself, detects this by comparing the replicas and reports it. The replica
+//! leaves the in-sync set even if no other is alive, and stops being a holder (S11), so it can never be chosen as
+//! primary. It is then resynced. If no other replica is alive, the placement group waits for one that has the writes,
+//! or for an operator to force-promote the stale one (S12).
 
 use pflex_proto::ids::{DeviceId, Member, PgId, SdsId};
 
 use crate::{command::proto, state::State};
 
 impl State {
-    /// Takes the copy that a proposal says this of out of its group.
+    /// Removes the replica that the proposal reports as rolled back from its placement group's in-sync set.
     pub(super) fn exclude_older(&mut self, sds: SdsId, id: PgId, proposal: &proto::Proposal) -> Result<(), String> {
         let older = DeviceId(proposal.lost_writes_device_id);
         let pg = self.may_propose(sds, id, proposal.expected_epoch)?;
@@ -31,7 +32,7 @@ impl State {
         let primary = stays.or_else(|| self.successor(&alive, &self.primary_counts()));
         let homes = if primary.is_some() { pg.homes() } else { pg.called_off() };
         self.open_epoch_on(id, homes, if alive.is_empty() { rest } else { alive }, primary);
-        // Whoever was in sync before has become one.
+        // Opening the epoch made every previously in-sync replica a holder, including this one.
         self.pgs.update(id, |pg| pg.no_holder(older));
         Ok(())
     }

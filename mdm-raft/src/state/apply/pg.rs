@@ -1,8 +1,8 @@
-//! Placement groups: who serves them, and how that changes. Every change raises the epoch by one (I3).
+//! Placement group (PG) configurations and how they change. Every change raises the epoch by one (I3).
 //!
-//! Four ways lead to a new configuration: the MDM reacts to devices that come and go (`settle_pgs`), a primary
-//! proposes one (`reconfigure_pgs`, S3), a pool that never held anything is placed (`place_pool`), and copies get
-//! another place (`moves`).
+//! A new configuration has four main sources: the MDM reacts to devices that fail or return (`settle_pgs`), a primary
+//! proposes one (`reconfigure_pgs`, S3), a pool that never held data is placed (`place_pool`), or replicas move
+//! (`moves`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,36 +22,37 @@ use crate::{
     },
 };
 
-/// How many groups each device is primary of.
+/// Number of PGs for which each device is the primary.
 pub(super) type PrimaryCounts = BTreeMap<DeviceId, u32>;
 
-/// A device that was opened again with all it had, or whose process has ended.
+/// A device that was reopened with its data intact, or whose process has ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Restart {
-    /// The life that had registered before.
+    /// The previously registered incarnation.
     pub(super) before: Incarnation,
-    /// The new one; the same if there is none yet.
+    /// The new incarnation; equal to `before` if the device has not been reopened yet.
     pub(super) now: Incarnation,
-    /// What it had in memory is gone.
+    /// The device lost its unflushed writes.
     pub(super) forgot: bool,
 }
 
-/// By device.
+/// Restarts by device.
 pub(super) type Restarts = BTreeMap<DeviceId, Restart>;
 
 impl State {
-    /// Makes every group with a copy on a `touched` device follow what is alive now, in one step:
-    /// - a copy whose device `restarted` keeps its place under its new life (S2), from one life to the next: a life that
-    ///   was left behind when its device came back empty (S13) is followed by none;
-    /// - of a writeback pool such a copy has lost what was acknowledged and not flushed (S14): it leaves while one that
-    ///   kept its memory is alive, nobody serves while one that is away may have kept it, and when none has it stays. As
-    ///   long as it may yet be chosen (S11) it is known to have forgotten; whoever is chosen so has another memory;
-    /// - copies that are not alive leave, as long as one that is remains;
-    /// - where none is alive nothing leaves, and there is no primary: unavailable, never a stale copy promoted;
-    /// - where none is alive, but one that has everything all the same, those in sync are the ones that do (S11);
-    /// - a primary that is alive stays; else the live in-sync copy with the fewest primaries takes over;
-    /// - a copy that moves stays where it is when its new home is lost, or when nobody serves (`state::moving`);
-    /// - after a restore (S19) nothing leaves and nobody serves until the operator says that all have reported.
+    /// Reconfigures every PG with a replica on a `touched` device to match current liveness, in one step:
+    /// - a replica whose device `restarted` stays a member under its new incarnation (S2). This applies only to a
+    ///   member that names the previous incarnation, so not to one left behind when the device came back empty (S13);
+    /// - in a writeback pool such a replica has lost its unflushed writes (S14). It leaves if a replica that kept its
+    ///   memory is alive, the PG stays unavailable while an absent replica may have kept it, and it stays if none has.
+    ///   It is marked in `forgot` while it can still be chosen (S11), and choosing it changes the volatility id;
+    /// - dead replicas leave the in-sync set, provided that a live one remains;
+    /// - if none is alive, the set is unchanged and there is no primary: a stale replica is never promoted;
+    /// - if no in-sync replica is alive but a holder of all acknowledged writes is, the live holders become the in-sync
+    ///   set (S11);
+    /// - a live primary stays; otherwise the live in-sync replica with the fewest primary roles takes over;
+    /// - a replica move is cancelled if its target is lost or the PG has no primary (`state::moving`);
+    /// - after a restore (S19) no replica leaves and no PG is served until the operator ends the recovery.
     pub(super) fn settle_pgs(&mut self, touched: &BTreeSet<DeviceId>, restarted: &Restarts) {
         let hit: Vec<PgId> = self
             .pgs
@@ -95,10 +96,10 @@ impl State {
             let goes_on = primary.is_some() && pg.newcomer().is_none_or(is_there);
             let homes = if goes_on { pg.homes() } else { pg.called_off() };
             self.open_epoch_on(id, homes, in_sync, primary);
-            // One that restarted and left has everything but memory.
+            // A replica that restarted and left the in-sync set still has all durable writes.
             self.follow_holders(id, follow);
             if primary.is_some() {
-                // S12: the copy that was to be given up is here.
+                // S12: an in-sync replica is back, so a pending forced promotion is unnecessary.
                 self.thaw(id);
             }
         }
@@ -110,12 +111,12 @@ impl State {
         }
     }
 
-    /// The live copies that go on as the in-sync ones; none: nobody may.
+    /// Returns the live replicas that form the next in-sync set. An empty result means that the PG is unavailable.
     pub(super) fn who_goes_on(&self, pg: &Pg, in_sync: &[Member], forgot: &BTreeSet<DeviceId>) -> Vec<Member> {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| self.is_alive(member)).collect()
         };
-        // S11: when no one in sync can, those that were when somebody answered last.
+        // S11: if no in-sync replica can serve, fall back to the last activated in-sync set.
         let choices = [alive(in_sync), alive(&pg.holders)];
         let knows = |member: &Member| !forgot.contains(&member.device);
         for choice in &choices {
@@ -125,15 +126,16 @@ impl State {
         }
         let mut all = in_sync.iter().chain(&pg.holders);
         if !forgot.is_empty() && all.any(|member| knows(member) && self.may_remember(member)) {
-            // Who comes back first does not decide that what the other one knows is lost.
+            // An absent replica may still have the unflushed writes. The first replica to return must not discard them.
             return Vec::new();
         }
-        // Nobody has a memory, and each holder has all that is durable: together they find out who came back older (S26).
+        // All replicas lost their memory, and each holder has all durable writes. Together they can detect a rollback
+        // (S26).
         let [in_sync, holders] = choices;
         if holders.len() > in_sync.len() { holders } else { in_sync }
     }
 
-    /// Adds to the copies of a writeback group that have forgotten those that `restarted` now; returns them all.
+    /// Adds the `restarted` replicas of a writeback PG to those that lost unflushed writes, and returns the whole set.
     fn note_forgetful(&mut self, id: PgId, restarted: &Restarts) -> BTreeSet<DeviceId> {
         let Some(pg) = self.pgs.get(id) else { return BTreeSet::new() };
         let policy = self.pools.get(id.pool).map(|pool| pool.write_policy);
@@ -151,16 +153,16 @@ impl State {
         all
     }
 
-    /// Whether a copy that is away may come back with its memory: its device has not been opened since, and its process is
-    /// not proven dead (S8).
+    /// Returns whether an absent replica may still have its unflushed writes: its device has not been reopened, and its
+    /// process is not proven dead (S8).
     fn may_remember(&self, member: &Member) -> bool {
         let proven_dead = self.sds.get(member.sds).is_some_and(|sds| sds.proven_dead);
         self.present_life(member.device) == Some(*member) && !proven_dead
     }
 
-    /// The SDSs that are away and keep groups waiting, because their processes may still have what others have forgotten.
+    /// Returns the absent SDSs that keep PGs unavailable because they may still have unflushed writes that others lost.
     pub(crate) fn awaited_memories(&self) -> BTreeSet<SdsId> {
-        // Asked twenty times a second, and nearly always nobody is away.
+        // Fast path: this is called twenty times a second, and usually no SDS is down.
         if self.sds.values().all(|sds| sds.alive || sds.proven_dead) {
             return BTreeSet::new();
         }
@@ -172,8 +174,8 @@ impl State {
         away.filter(|sds| self.sds.get(*sds).is_some_and(|sds| !sds.alive)).collect()
     }
 
-    /// The live copy that is to lead: the one with the fewest primaries, and if another one is there, not in maintenance
-    /// and not one that is about to leave.
+    /// Picks the next primary: the live replica with the fewest primary roles, avoiding replicas that are in
+    /// maintenance or draining if possible.
     pub(super) fn successor(&self, alive: &[Member], primaries: &PrimaryCounts) -> Option<DeviceId> {
         let stays: Vec<Member> = alive
             .iter()
@@ -191,7 +193,7 @@ impl State {
         counts
     }
 
-    /// The next epoch of a group, if who serves it differs from the present one.
+    /// Opens a new epoch of a PG if the in-sync set or the primary differs from the current one.
     pub(super) fn open_epoch(&mut self, id: PgId, in_sync: Vec<Member>, primary: Option<DeviceId>) {
         if let Some(pg) = self.pgs.get(id) {
             let homes = pg.homes();
@@ -199,8 +201,8 @@ impl State {
         }
     }
 
-    /// The same, with the places of its copies: another order of the same copies is another configuration too, or
-    /// two members could tell the group differently at one epoch.
+    /// Like `open_epoch`, but also sets the replica assignment. A different order of the same replicas is also a new
+    /// configuration; otherwise two MDMs could describe the PG differently at one epoch.
     pub(super) fn open_epoch_on(&mut self, id: PgId, homes: Homes, in_sync: Vec<Member>, primary: Option<DeviceId>) {
         self.pgs.update(id, |pg| {
             let config = &mut pg.config;
@@ -211,7 +213,7 @@ impl State {
             {
                 return;
             }
-            // S14: no member of the old epoch is in the new one with its memory.
+            // S14: change the volatility id if no member of the old epoch continues with its memory intact.
             let kept = |member: &Member| config.in_sync.contains(member) && !pg.forgot.contains(&member.device);
             if !in_sync.iter().any(kept) {
                 config.volatility = config.volatility.next();
@@ -227,7 +229,7 @@ impl State {
         });
     }
 
-    /// Says in each group that this command gave a new configuration which command it was.
+    /// Records `revision` in every PG that the current command gave a new epoch.
     pub(super) fn date_groups(&mut self, revision: Revision) {
         let changed = self.pgs.changes().filter(|(_, before, now)| {
             now.is_some_and(|now| before.is_none_or(|before| before.config.epoch != now.config.epoch))
@@ -238,8 +240,8 @@ impl State {
         }
     }
 
-    /// Gives a pool's groups to its live devices, as long as nothing can be stored in them: before the first volume.
-    /// Every copy starts in sync, because all are empty. With too few fault domains the pool stays as it is.
+    /// Places a pool's PGs on its live devices, but only before the pool's first volume. All replicas are empty and so
+    /// start in sync. With too few fault domains the pool is left unchanged.
     pub(super) fn place_pool(&mut self, id: PoolId) {
         let Some(pool) = self.pools.get(id) else { return };
         if pool.used || self.is_recovering() {
@@ -265,20 +267,20 @@ impl State {
         }
     }
 
-    /// Places a pool whose groups have no place yet.
+    /// Places a pool that has no PGs yet.
     pub(super) fn place_if_unplaced(&mut self, id: PoolId) {
         if self.pgs_of(id).next().is_none() {
             self.place_pool(id);
         }
     }
 
-    /// Membership of a device in its present life.
+    /// Returns the membership of a device in its current incarnation.
     pub(super) fn present_life(&self, device: DeviceId) -> Option<Member> {
         let device = self.devices.get(device)?;
         Some(Member { device: device.id, sds: device.sds, incarnation: device.incarnation })
     }
 
-    /// Proposals of primaries on one SDS; each is accepted or refused by itself (S3).
+    /// Applies the proposals of the primaries on one SDS. Each is accepted or rejected individually (S3).
     pub(super) fn reconfigure_pgs(&mut self, command: &proto::ReconfigurePgs) -> Effect {
         let sds = SdsId(command.sds_id);
         self.registered_process(sds, &command.process_id)?;
@@ -313,7 +315,7 @@ impl State {
                     if swaps {
                         self.activated_by_choice(id);
                     }
-                    // Its primary serves: it has made one state of what it had.
+                    // The force-promoted primary is serving, so it has made its data consistent.
                     let expected = Epoch(proposal.expected_epoch);
                     if self.pgs.get(id).is_some_and(|pg| pg.forced && pg.config.epoch > expected) {
                         self.pgs.update(id, |pg| pg.forced = false);
@@ -345,7 +347,7 @@ impl State {
         }
     }
 
-    /// The configuration of a group stands, and nobody else may be chosen any more (S11).
+    /// Activates a PG's configuration, so that replicas outside it can no longer be chosen (S11).
     pub(super) fn activated_by_choice(&mut self, id: PgId) {
         if self.pgs.get(id).is_some_and(|pg| !pg.is_activated()) {
             self.pgs.update(id, Pg::activate);
@@ -357,14 +359,14 @@ impl State {
         in_sync.iter().any(|member| !pg.config.in_sync.contains(member))
     }
 
-    /// The group of a proposal, if its primary on this SDS makes it, at its present epoch.
+    /// Returns the PG if `sds` hosts its live primary and `expected_epoch` is current.
     pub(super) fn may_propose(&self, sds: SdsId, id: PgId, expected_epoch: u64) -> Result<&Pg, String> {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let config = &pg.config;
         if config.epoch != Epoch(expected_epoch) {
             return Err(format!("the epoch is {}, not {expected_epoch}", config.epoch));
         }
-        // Only the primary knows what a backup misses and what a joiner has (S3).
+        // Only the primary knows which writes a secondary or a resyncing replica has (S3).
         let proposer = config.primary.and_then(|device| config.member(device));
         if proposer.is_some_and(|member| member.sds == sds && self.is_alive(member)) {
             Ok(pg)
@@ -373,8 +375,8 @@ impl State {
         }
     }
 
-    /// What an accepted proposal makes of a group: with the last of its copies that copy leaves that was to move, and if it
-    /// led, another one does.
+    /// Returns the assignment, in-sync set and primary that result from an accepted proposal. Once all other replicas
+    /// are in sync, the source of a move leaves, and hands over the primary role if it has it.
     fn after_arrival(
         &self,
         id: PgId,
@@ -400,7 +402,7 @@ impl State {
         }
     }
 
-    /// The configuration a proposal asks for, or why it may not be.
+    /// Returns the proposed in-sync set and primary, or the reason why the proposal is rejected.
     fn proposed(&self, sds: SdsId, id: PgId, raw: &proto::Proposal) -> Result<(Vec<Member>, DeviceId), String> {
         let pg = self.may_propose(sds, id, raw.expected_epoch)?;
         let config = &pg.config;
@@ -423,11 +425,11 @@ impl State {
             if !pg.replicas.contains(&member.device) {
                 return Err(format!("device {} has no copy to keep", member.device));
             }
-            // S11: only who answers fills a joiner.
+            // S11: only an activated primary can resync a replica.
             if !pg.is_activated() {
                 return Err(format!("epoch {} is not activated, so nobody can have joined", config.epoch));
             }
-            // A joiner counts only in the life that was synced (S2).
+            // A joining replica is valid only in the incarnation that was resynced (S2).
             if self.present_life(member.device) != Some(*member) || !self.is_alive(member) {
                 return Err(format!("{member} is not that device's present life, or it is lost"));
             }
@@ -443,7 +445,7 @@ impl State {
         }
     }
 
-    /// Whether the caller is the SDS's registered process.
+    /// Checks that the caller is the registered process of the SDS.
     pub(super) fn registered_process(&self, sds: SdsId, raw: &[u8]) -> Result<ProcessId, Refusal> {
         let object = format!("sds {sds}");
         let process = validate::process(&object, raw)?;
@@ -465,7 +467,7 @@ impl State {
     }
 }
 
-/// The live copy with the fewest primaries; among equals the first.
+/// Returns the live replica with the fewest primary roles; the first one wins a tie.
 fn fewest_primaries(alive: &[Member], primaries: &PrimaryCounts) -> Option<DeviceId> {
     let load = |member: &&Member| primaries.get(&member.device).copied().unwrap_or(0);
     alive.iter().min_by_key(load).map(|member| member.device)

@@ -1,10 +1,10 @@
-//! Forced promotion (S12): a group whose in-sync copies are all away goes on from another copy. What only the old copies
-//! have is lost; an operator says so.
+//! Forced promotion (S12): a placement group (PG) whose in-sync replicas are all down continues from an out-of-sync
+//! replica. The operator accepts the loss of writes that only the old replicas have.
 //!
-//! The old primary may live on, cut off together with SDCs that still reach it: as the only in-sync copy it needs nobody's
-//! lease. So first the group is frozen, and from then on no token is issued for its pool. The new epoch commits when no
-//! older token can be used any more, which the leader waits for (`api::promotion`), or when every old copy is proven dead
-//! by a newer life of its device. An in-sync copy that comes back in time ends the freeze: then nothing need be lost.
+//! The old primary may still be running, partitioned together with some SDCs; as the only in-sync replica it needs no
+//! lease. So the PG is frozen first, which stops token issuance for its pool. The new epoch commits once all earlier
+//! tokens have expired, which the leader waits for (`api::promotion`), or once every old replica is proven dead by a
+//! newer incarnation of its device. If an in-sync replica returns in time, the freeze ends and no data is lost.
 
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, Revision};
 
@@ -49,7 +49,8 @@ impl State {
         Deed::new("pg.freeze", object, what).severe(Severity::Critical)
     }
 
-    /// The leader has waited, or has proof. Everything else is looked at once more.
+    /// Commits a forced promotion. The leader has waited for token expiry or has proof of death; all else is checked
+    /// again.
     pub(super) fn promote_pg(&mut self, promote: &proto::PromotePg) -> Effect {
         let id = self.group_named(&promote.pool, promote.index)?.id;
         let device = DeviceId(promote.device_id);
@@ -99,7 +100,7 @@ impl State {
         Deed::new("pg.unfreeze", object, "the forced promotion was given up").severe(Severity::Warning)
     }
 
-    /// Ends a freeze, if there is one.
+    /// Unfreezes a PG if it is frozen.
     pub(super) fn thaw(&mut self, id: PgId) {
         if self.freeze_of(id).is_some() {
             self.pools.update(id.pool, |pool| {
@@ -108,13 +109,13 @@ impl State {
         }
     }
 
-    /// The forced promotion that a group is in.
+    /// Returns the pending forced promotion of a PG, if any.
     pub fn freeze_of(&self, id: PgId) -> Option<Freeze> {
         self.pools.get(id.pool)?.frozen.get(&id.index).copied()
     }
 
-    /// Whether every copy that may have served a group is certainly over: its device has registered a newer life, and only one
-    /// process has a device open (S8).
+    /// Returns whether every replica that may have served a PG is proven dead: its device has registered a newer
+    /// incarnation, and only one process can have a device open (S8).
     pub fn old_copies_are_dead(&self, pg: &Pg) -> bool {
         pg.complete()
             .iter()
@@ -128,7 +129,7 @@ impl State {
         self.pgs.get(id).ok_or_else(|| Refusal::new(ErrorCode::NotFound, object, "there is no such placement group"))
     }
 
-    /// Refuses to promote what need not be, or cannot be, promoted.
+    /// Rejects a promotion that is unnecessary or impossible.
     fn promotable(&self, id: PgId, device: DeviceId) -> Result<(), Refusal> {
         let object = format!("pg {id}");
         let refuse = |what: String| Err(Refusal::new(ErrorCode::Precondition, object.clone(), what));

@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl State {
-    /// The command with present names in place of ids, so that refusals and events name objects as people know them.
+    /// Replaces ids in a command with current names, so that errors and audit events show the names that users know.
     pub(super) fn with_names<'a>(&self, command: &'a Command) -> Cow<'a, Command> {
         match &command.body {
             Some(body) if command.version >= PROPERTIES_VERSION && body.refers_by_id() => {
@@ -51,7 +51,7 @@ impl State {
         Deed::new("label.set", format!("{kind} {}", set.name), format!("labels changed: {}", keys.join(", ")))
     }
 
-    /// Takes no right from a client that has it, so no token is revoked.
+    /// Sets a volume's access limit. Fails rather than downgrade a read-write mapping, so no token needs to be revoked.
     pub(super) fn set_access_limit(&mut self, set: &proto::SetAccessLimit) -> Effect {
         let row = self.named_properties(EntityKind::Volume, &set.volume)?;
         let writer = self.mappings_of(row.of.id.into()).find(|mapping| mapping.access == Access::ReadWrite);
@@ -83,7 +83,7 @@ impl State {
         self.map_volume(context, &self.without_conditions(map))
     }
 
-    /// The plain command for the same mapping. Limits that are not given stay as they are.
+    /// Converts a conditional mapping to the plain command. Omitted limits keep their current values.
     pub(super) fn without_conditions(&self, map: &proto::MapVolumeIf) -> proto::MapVolume {
         let ends = self.volume_by_name(&map.volume).zip(self.sdc_by_name(&map.sdc));
         let now = ends.and_then(|(volume, sdc)| self.mapping(volume.id, sdc.id));

@@ -1,4 +1,4 @@
-//! What clients do not reach, as the leader heard it from them. It decides nothing here; see `state::reach`.
+//! Records which servers clients report as unreachable. No decision is made here; see `state::reach`.
 
 use pflex_proto::ids::{LogTime, SdsId, VolumeId};
 
@@ -15,7 +15,7 @@ use crate::{
 const REACH: &str = "component.reach";
 
 impl State {
-    /// Who has gone meanwhile is passed over.
+    /// Stores each client's unreachable servers. Skips clients and servers that were removed in the meantime.
     pub(super) fn judge_reach(&mut self, context: Context, judge: &proto::JudgeReach) -> Effect {
         if judge.clients.len() > MAX_BATCH {
             return Err(validate::limit("clients", MAX_BATCH, "clients in one command"));
@@ -35,7 +35,8 @@ impl State {
         done(0_u64)
     }
 
-    /// Which servers clients do not reach any more, and which they reach again. That other volumes wait, or none, is no news.
+    /// Builds the audit event for servers that became unreachable or reachable. A change in the waiting volumes creates
+    /// none.
     pub(super) fn judge_reach_deed(&self) -> Option<Deed> {
         let now = self.log_time();
         let mut deeds = Vec::new();

@@ -1,4 +1,4 @@
-//! How fast the copies of a pool are filled, and the space that is kept for it. The devices that fill them learn it from the map.
+//! A pool's rebuild policy: resync rate and spare space. Devices receive the policy through the cluster map.
 
 use pflex_proto::{
     ids::PoolId,
@@ -9,7 +9,7 @@ use super::{Effect, audit::Deed, done, validate};
 use crate::{command::proto, state::State};
 
 impl State {
-    /// All pools or none: a bad value changes nothing.
+    /// Sets the policy of one pool or of all pools, atomically: an invalid value changes nothing.
     pub(super) fn set_rebuild_policy(&mut self, set: &proto::SetRebuildPolicy) -> Effect {
         let pools: Vec<PoolId> = match set.pool.as_str() {
             "" => self.pools.values().map(|pool| pool.id).collect(),
@@ -35,7 +35,7 @@ impl State {
     }
 }
 
-/// For the audit.
+/// Describes a policy change for the audit event.
 pub(super) fn words(set: &proto::SetRebuildPolicy) -> String {
     let mut words = Vec::new();
     words.extend(set.paused.map(|paused| if paused { "paused".to_owned() } else { "resumed".to_owned() }));

@@ -1,9 +1,10 @@
-//! Pools that were made or placed after the backup, and have trees with volumes (S19, L13).
+//! Recovers pools that were created or placed after the backup and have reported volumes (S19, L13).
 //!
-//! A volume of the backup may have moved there, and its old pool has nothing of it any more. Devices know the id of their pool and
-//! its groups, but not its name or settings. So the pool comes back as `restored-ID`, with the write policy `sync`.
+//! A volume from the backup may have migrated to such a pool, leaving no data in its old pool. Devices know their
+//! pool's id and placement groups (PGs), but not its name or settings. So the pool is recreated as `restored-ID`, with
+//! write policy `sync`.
 //!
-//! **Invariant:** no copy counts as in sync unless the reports say so. A group of which nothing is known stays unavailable.
+//! **Invariant:** a replica is in sync only if the reports say so. A PG without reports stays unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,14 +21,15 @@ use crate::state::{
 };
 
 impl State {
-    /// Devices that have in-sync copies by the reports, and that the restored state does not have.
+    /// Returns the devices that have in-sync replicas according to the reports but are missing from the restored state.
     pub fn unknown_devices(&self) -> BTreeSet<DeviceId> {
         let choices = self.group_reports.keys().filter_map(|pg| self.choice_for(pg));
         let named = choices.flat_map(|choice| choice.silent).map(|member| member.device);
         named.filter(|device| !self.devices.contains(*device)).collect()
     }
 
-    /// Makes the pool that a reporting device is sorted for, if it is missing and has volumes. It gets its groups at the end.
+    /// Recreates the pool of a reporting device if the pool is missing and has volumes. Its PGs are created when the
+    /// recovery ends.
     pub(super) fn recover_pool(&mut self, sds: SdsId, id: PoolId, pg_count: u32) {
         let is_missing = !self.pools.contains(id) && id <= self.counters().pool && pg_count != 0;
         if !is_missing || self.pools.len() >= MAX_POOLS || !self.pools_with_reported_volumes().contains(&id) {
@@ -54,12 +56,14 @@ impl State {
         });
     }
 
-    /// A pool that [`Self::recover_pool`] has made, until the recovery ends. No other is used and without groups.
+    /// Returns the pool if [`Self::recover_pool`] created it and the recovery has not ended. Only such pools are used
+    /// but have no PGs.
     pub(super) fn pool_being_recovered(&self, id: PoolId) -> Option<&Pool> {
         self.pools.get(id).filter(|pool| pool.used && self.pgs_of(id).next().is_none())
     }
 
-    /// After the groups of the backup are adopted, because a device may have left those for such a pool.
+    /// Creates the PGs of recovered pools. Must run after the backup's PGs are adopted, because a device may have
+    /// changed pools.
     pub(super) fn place_recovered_pools(&mut self) {
         let wanted = self.pools_with_reported_volumes();
         let unplaced: Vec<Pool> =
@@ -69,7 +73,7 @@ impl State {
                 self.place_as_reported(&pool);
             }
             if self.pool_being_recovered(pool.id).is_some() {
-                // Newer reports say that its volumes were deleted, or none of its devices is here.
+                // Newer reports show that the pool's volumes were deleted, or none of its devices is present.
                 for device in self.devices_in(pool.id) {
                     self.devices.update(device, |device| device.pool = None);
                 }
@@ -84,7 +88,7 @@ impl State {
             groups.iter().filter_map(|pg| Some((*pg, self.choice_for(*pg)?.newest))).collect();
         self.claim_devices(pool, &newest.values().flat_map(|known| &known.replicas).copied().collect());
         let spare = self.apart(pool.id, self.devices_in(pool.id).into_iter());
-        // A group whose copy was moving has one place too many.
+        // A PG with a move in progress reports one extra replica.
         let reported = newest.values().map(|known| known.replicas.len()).min().unwrap_or(0);
         let copies = reported.min(spare.len()).min(MAX_COPIES as usize);
         if copies == 0 {
@@ -97,7 +101,7 @@ impl State {
             replicas.truncate(copies);
             let mut in_sync: Vec<Member> = replicas.iter().filter_map(|it| self.present_life(*it)).take(1).collect();
             in_sync.iter_mut().for_each(leave_behind);
-            // As far ahead as the groups of the backup.
+            // Skip as far ahead as the PGs from the backup do.
             let (epoch, volatility) = (Epoch(Self::RESTORE_SKIP), VolatilityId(Self::RESTORE_SKIP));
             let config = ServingSet { epoch, primary: None, in_sync, volatility };
             let (since, holders, forgot) = (Revision(0), Vec::new(), BTreeSet::new());
@@ -106,7 +110,7 @@ impl State {
         }
     }
 
-    /// Gives a pool those of the devices that no other group needs.
+    /// Assigns to `pool` those `named` devices that hold no replica of another PG.
     fn claim_devices(&mut self, pool: &Pool, named: &BTreeSet<DeviceId>) {
         let needed: BTreeSet<DeviceId> = self.pgs.values().flat_map(|pg| &pg.replicas).copied().collect();
         for id in named.difference(&needed) {

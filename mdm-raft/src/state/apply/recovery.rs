@@ -1,6 +1,7 @@
-//! After a restore from backup (S19): what SDSs knew is collected, and becomes the groups' own at the end.
+//! Recovery after a restore from backup (S19): collects the placement group (PG) configurations that SDSs knew, and
+//! adopts them when the recovery ends.
 //!
-//! Until then groups stay closed and nothing is placed. What is chosen, and why it is safe, is in `state::recovery`.
+//! Until then no PG is served or placed. `state::recovery` explains which configuration is chosen and why that is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +27,7 @@ use crate::{
     },
 };
 
-/// Into how many groups a device has sorted the chunks of a pool.
+/// The PG count that a device's store uses for a pool.
 #[derive(Clone, Copy)]
 struct Sorted {
     pool: PoolId,
@@ -34,14 +35,15 @@ struct Sorted {
 }
 
 impl Sorted {
-    /// 0: it does not say.
+    /// Returns the PG count for `pool`, or 0 if the device did not report one.
     fn of(self, pool: PoolId) -> u32 {
         if pool == self.pool { self.pg_count } else { 0 }
     }
 }
 
 impl State {
-    /// A part of what a device knew before the restore. A device nobody waits for any more says nothing new.
+    /// Records one part of a device's report of its state before the restore. Ignores devices that are no longer
+    /// awaited.
     pub(super) fn report_groups(&mut self, report: &proto::ReportGroups) -> Effect {
         let object = format!("sds {}", report.sds);
         let sds = self.sds_registering_as(&report.sds).ok_or_else(|| not_found("sds", &report.sds))?.id;
@@ -72,7 +74,7 @@ impl State {
             }
             Some(device) if !device.awaited => return done(device.id.get()),
             Some(device) => device.id,
-            // One that came after the backup keeps its id.
+            // A device added after the backup keeps its id.
             None if self.is_of_after_the_backup(DeviceId(report.device_id)) => DeviceId(report.device_id),
             None => return done(report.device_id),
         };
@@ -100,7 +102,7 @@ impl State {
                 self.group_reports.put(GroupReports { pg, base: None, by: BTreeMap::new() });
             }
             self.group_reports.update(pg, |reports| {
-                // A second try of the same device tells the same, or more.
+                // A retry from the same device reports the same configuration or a newer one.
                 let newer = reports.by.get(&device).is_none_or(|before| before.order() <= known.order());
                 if newer {
                     reports.by.insert(device, known);
@@ -117,7 +119,8 @@ impl State {
         done(device.get())
     }
 
-    /// Notes which volumes a device has data of, also when it was given up and comes after the recovery.
+    /// Records which volumes a device has data for, even if the device was declared lost and reports after the
+    /// recovery.
     fn find_data(&mut self, report: &proto::ReportGroups) {
         let seeks = |volume: &&Volume| volume.data != VolumeData::Presumed;
         let trees = report.vtrees.iter().map(|tree| VtreeId(*tree));
@@ -134,7 +137,8 @@ impl State {
         }
     }
 
-    /// Marks the volumes that no device has named, unless a device of their pool is away or did not name its volumes.
+    /// Marks volumes that no device reported as missing, unless a device of their pool is absent or some device listed
+    /// no volumes.
     fn end_search_for_data(&mut self) {
         let named = self.cluster().is_some_and(|cluster| !cluster.volumes_unnamed);
         let away = self.devices.values().filter(|device| device.awaited && self.catalog_recovery().is_some());
@@ -149,9 +153,9 @@ impl State {
         }
     }
 
-    /// How many groups each pool is to have that a device reports of: as many as its chunks are sorted into, for then the
-    /// groups have doubled after the backup (S25). One that has no copy says so of the pool it is sorted for. Once the
-    /// recovery is over they stay as they are.
+    /// Returns the PG count that each reported pool must have. A higher count in the device's store means that the pool
+    /// was split after the backup (S25). A device without replicas still reports the count for its own pool. After the
+    /// recovery the counts can no longer change.
     fn counts_to_come(
         &self,
         object: &str,
@@ -171,7 +175,7 @@ impl State {
         Ok(counts)
     }
 
-    /// What a device says that is sorted into fewer groups holds for each group that has come of those since.
+    /// Copies each report from a device that missed a PG split to all children of the reported PG.
     fn halves_of(
         &self,
         groups: Vec<(PgId, KnownConfig)>,
@@ -180,7 +184,7 @@ impl State {
     ) -> Vec<(PgId, KnownConfig)> {
         let mut all = Vec::with_capacity(groups.len());
         for (pg, known) in groups {
-            // One that never heard of doubling was sorted when the pool was made.
+            // A store without split support uses the pool's initial PG count.
             let sorted = match sorted.of(pg.pool) {
                 0 => self.pools.get(pg.pool).map_or(0, |pool| pool.first_pg_count),
                 count => count,
@@ -195,18 +199,19 @@ impl State {
         all
     }
 
-    /// Whether an id was given out by the cluster between the backup and the restore.
+    /// Returns whether an unknown device id may have been allocated between the backup and the restore.
     pub(super) fn is_of_after_the_backup(&self, id: DeviceId) -> bool {
         self.device_ids_after_the_backup().is_some_and(|ids| ids.contains(&id.get())) && !self.devices.contains(id)
     }
 
-    /// The device ids that the cluster may have given out between the backup and the restore, if it was restored.
+    /// Returns the device ids that may have been allocated between the backup and the restore, or `None` if there was
+    /// no restore.
     pub fn device_ids_after_the_backup(&self) -> Option<std::ops::RangeInclusive<u32>> {
         let last = self.cluster()?.devices_of_backup?.get();
         Some(last.saturating_add(1)..=last.saturating_add(Self::RESTORE_SKIP_SHORT))
     }
 
-    /// Refuses the registration of an SDS that has not said what its devices knew before the restore.
+    /// Rejects the registration of an SDS that has not reported the state of its devices from before the restore.
     pub(super) fn has_reported(
         &self,
         sds: &Sds,
@@ -226,7 +231,8 @@ impl State {
         Err(Refusal::new(ErrorCode::ReportFirst, format!("sds {}", sds.name), what))
     }
 
-    /// The SDS and these devices of it are here again. `emptied` ones have lost what they reported (S13).
+    /// Marks an SDS and its `opened` devices as present. Devices mapped to `true` came back empty, which voids their
+    /// reports (S13).
     pub(super) fn no_longer_awaited(&mut self, sds: SdsId, opened: &BTreeMap<DeviceId, bool>) {
         self.sds.update(sds, |sds| sds.awaited = false);
         for (id, emptied) in opened {
@@ -257,8 +263,8 @@ impl State {
         }
     }
 
-    /// A device comes after the recovery that nobody waited for to the end. Where it does not count any more its
-    /// membership names no life that it will ever have.
+    /// Handles a device that was declared lost and returns after the recovery. In PGs where its replica is no longer
+    /// valid, its membership is set to a dead incarnation.
     fn leave_what_it_lost(&mut self, device: DeviceId) {
         let lost: Vec<PgId> = self
             .pgs
@@ -273,7 +279,7 @@ impl State {
             in_sync.iter_mut().filter(|member| member.device == device).for_each(leave_behind);
             self.open_epoch(id, in_sync, primary);
             self.pgs.update(id, |pg| {
-                // What it lost does not make it a holder (S11).
+                // A replica that lost data must not become a holder (S11).
                 let mut others = std::mem::take(&mut pg.holders);
                 others.retain(|holder| holder.device != device);
                 pg.carry_holders(others);
@@ -282,29 +288,29 @@ impl State {
         }
     }
 
-    /// Who has not reported since the restore: the SDS itself, or one of its devices.
+    /// Returns the SDSs that have not reported since the restore, or that have a device that has not.
     pub fn awaited_sds(&self) -> BTreeSet<SdsId> {
         let sds = self.sds.values().filter(|sds| sds.awaited).map(|sds| sds.id);
         sds.chain(self.devices.values().filter(|device| device.awaited).map(|device| device.sds)).collect()
     }
 
-    /// Groups that devices report and the restored state does not have.
+    /// Returns the reported PGs that the restored state does not contain.
     pub fn unknown_groups(&self) -> impl Iterator<Item = &GroupReports> {
         self.group_reports.values().filter(|row| row.base.is_none() && !self.pgs.contains(row.pg))
     }
 
-    /// What was said of a group since the restore.
+    /// Returns the reports received for a PG since the restore.
     pub fn reports_of(&self, pg: PgId) -> Option<&GroupReports> {
         self.group_reports.get(pg)
     }
 
-    /// What the reports make of a group, if the recovery ended now.
+    /// Returns the configuration that a PG would get if the recovery ended now.
     pub fn choice_for(&self, pg: PgId) -> Option<Choice> {
         choose(self.group_reports.get(pg)?, |device| self.devices.get(device).is_some_and(|device| !device.awaited))
     }
 
-    /// Ends the recovery: each group gets the newest configuration that was reported, with the copies that count in it.
-    /// An SDS that has not reported must be named as lost.
+    /// Ends the recovery: each PG gets the newest reported configuration, with the replicas that are valid in it. Every
+    /// SDS that has not reported must be declared lost by name.
     pub(super) fn end_recovery(&mut self, end: &proto::EndRecovery) -> Effect {
         let Some(cluster) = self.cluster().filter(|cluster| cluster.recovering).cloned() else {
             return self.give_up_again(&end.without);
@@ -343,11 +349,11 @@ impl State {
             );
             return Err(Refusal::new(ErrorCode::Precondition, "cluster", what));
         }
-        // Groups may have doubled after one registered that does not follow it.
+        // A report may have split a pool after a process without split support registered.
         let doubled: Vec<PoolId> = self.pools.values().filter(|pool| pool.has_doubled()).map(|pool| pool.id).collect();
         doubled.into_iter().try_for_each(|pool| self.all_follow(pool))?;
         self.follow_known_trees()?;
-        // Before the groups: whether a pool was ever used says how its copies are judged.
+        // Must precede `adopt`, which treats the replicas of a never-used pool differently.
         self.mark_reported_pools_used();
         let groups: Vec<PgId> = self.pgs.values().map(|pg| pg.id).collect();
         for pg in groups {
@@ -371,13 +377,13 @@ impl State {
         done(0_u64)
     }
 
-    /// Whether the restored cluster knows no device yet, so that it cannot tell which servers to wait for.
+    /// Returns whether the restored cluster knows no device yet, and so cannot tell which servers to wait for.
     pub fn awaits_first_catalog(&self) -> bool {
         let is_empty = |it: &Cluster| it.catalogs.is_some() && it.revision_of_backup.get() == 0;
         self.cluster().is_some_and(is_empty) && self.devices.is_empty()
     }
 
-    /// The volumes of the pools in which a placement group has in-sync replicas only on these servers.
+    /// Returns the volumes of all pools in which some PG has in-sync replicas only on `servers`.
     fn volumes_needing(&self, servers: &BTreeSet<SdsId>) -> Vec<String> {
         let is_there = |member: &Member| self.devices.get(member.device).is_some_and(|it| servers.contains(&it.sds));
         let needs = |choice: Choice| choice.good.is_empty() && choice.silent.iter().any(is_there);
@@ -386,7 +392,7 @@ impl State {
         self.volumes.values().filter(|volume| pools.contains(&volume.pool)).map(|volume| volume.name.clone()).collect()
     }
 
-    /// As a subject of a sentence: `sds s3 (devices 4, 5) has`.
+    /// Returns the start of a message about a missing SDS: `sds s3 (devices 4, 5) has`.
     pub fn what_is_awaited(&self, sds: SdsId) -> String {
         let devices: Vec<String> =
             self.devices_of(sds).filter(|device| device.awaited).map(|device| device.id.to_string()).collect();
@@ -394,23 +400,23 @@ impl State {
         if devices.is_empty() { format!("{name} has") } else { format!("{name} (devices {}) has", devices.join(", ")) }
     }
 
-    /// Gives a group the configuration that its reports lead to, above every epoch that was ever reported.
+    /// Gives a PG the configuration chosen from its reports, with an epoch above every reported one.
     pub(super) fn adopt(&mut self, id: PgId) {
         let Some(pg) = self.pgs.get(id).cloned() else { return };
         let Some(choice) = self.choice_for(id) else { return };
         let reports = self.group_reports.get(id);
         let said = || reports.into_iter().flat_map(|reports| reports.by.values());
-        // Nothing was ever written to a pool without volumes: its copies are equal even where no device knew of them yet.
+        // A pool that never had volumes has no data, so its replicas are identical even if no device reported them.
         let untouched = said().next().is_none() && self.pools.get(id.pool).is_some_and(|pool| !pool.used);
         let epoch = said().map(|known| known.epoch).max().unwrap_or_default().max(pg.config.epoch);
         let volatility = said().map(|known| known.volatility).max().unwrap_or_default().max(pg.config.volatility);
-        // In the middle of a move there was one place too many: those that count stay first.
+        // A PG with a move in progress has one extra replica. Keep the in-sync replicas first.
         let copies = pg.copies();
         let replicas = if self.may_hold(id.pool, &choice.newest, copies) {
             choice.newest.replicas.clone()
         } else {
             let known = Some(&choice.newest).filter(|known| known.replicas.len() != copies);
-            // The pool was given fewer copies after the backup: the backup's places make up the number again.
+            // The replica count was lowered after the backup: fill up with the backup's replicas.
             let more = pg.replicas.iter().copied().filter(|_| choice.newest.replicas.len() < copies);
             known
                 .map(|known| self.apart(id.pool, devices_first(&known.in_sync, &known.replicas).chain(more)))
@@ -432,7 +438,7 @@ impl State {
             false => choice.good.iter().filter(|device| here(device)).filter_map(|d| self.present_life(*d)).collect(),
         };
         if in_sync.is_empty() {
-            // Unavailable until one of those returns that nobody heard of.
+            // The PG is unavailable until one of the replicas that have not reported returns.
             in_sync = choice
                 .silent
                 .iter()
@@ -441,7 +447,7 @@ impl State {
                 .collect();
         }
         if in_sync.is_empty() {
-            // Nobody has it any more. The lives that had it stay named, and never come back.
+            // No replica has the data. The set must not be empty, so name a dead incarnation.
             let named = choice.newest.in_sync.iter().chain(&pg.config.in_sync).map(|member| member.device);
             in_sync = named
                 .chain(replicas.iter().copied())
@@ -452,7 +458,7 @@ impl State {
             in_sync.iter_mut().for_each(leave_behind);
         }
         for member in &in_sync {
-            // A life that the backup does not know: the device never goes back behind it (S2).
+            // The member may name an incarnation newer than the backup's. The device must never go below it (S2).
             self.devices
                 .update(member.device, |device| device.incarnation = device.incarnation.max(member.incarnation));
         }
@@ -472,7 +478,7 @@ impl State {
         self.group_reports.update(id, |reports| reports.base = Some(chosen));
     }
 
-    /// The primary of before goes on, if it may.
+    /// Keeps the previous primary if it is alive and in sync.
     fn prefer(&mut self, id: PgId, primary: Option<DeviceId>) {
         let Some(pg) = self.pgs.get(id) else { return };
         let member = primary.and_then(|device| pg.config.member(device));
@@ -481,13 +487,13 @@ impl State {
         }
     }
 
-    /// A member that has not reported, in the life that others know; none on a device that the backup does not know.
+    /// Returns a member that has not reported, in the newest known incarnation, or `None` if its device is unknown.
     fn awaited_life(&self, member: &Member) -> Option<Member> {
         let device = self.devices.get(member.device)?;
         Some(Member { sds: device.sds, incarnation: member.incarnation.max(device.incarnation), ..*member })
     }
 
-    /// Whether a group can have its copies where a reported configuration has them: all of the pool, and apart (I5).
+    /// Returns whether a reported replica set is usable: `copies` devices of the pool, in distinct fault domains (I5).
     fn may_hold(&self, pool: PoolId, known: &KnownConfig, copies: usize) -> bool {
         let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
         let mut servers = BTreeSet::new();
@@ -503,14 +509,14 @@ impl State {
             && known.replicas.iter().all(|id| fits(id, &mut domains, &mut servers))
     }
 
-    /// Those of these devices that can hold copies of one group together (I5), the first ones first.
+    /// Filters `devices` to those in the pool, keeping only the first of each fault domain (I5).
     pub(super) fn apart(&self, pool: PoolId, devices: impl Iterator<Item = DeviceId>) -> Vec<DeviceId> {
         let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
         let of_pool = devices.filter(|id| self.devices.get(*id).is_some_and(|device| device.pool == Some(pool)));
         of_pool.filter(|id| self.devices.get(*id).is_some_and(|d| domains.insert(self.domain_of(d)))).collect()
     }
 
-    /// Reports are kept only of groups that still wait for somebody.
+    /// Drops all reports except those of PGs that still have no primary.
     fn forget_what_is_settled(&mut self) {
         let awaited = |pg: &Pg| pg.config.primary.is_none();
         let settled: Vec<PgId> = self
@@ -534,7 +540,7 @@ pub(super) fn devices_first<'a>(
     members.chain(others)
 }
 
-/// Makes a membership name a life that is over: its device keeps the place and never counts under it again.
+/// Sets a membership to a dead incarnation: the device stays assigned, but never serves under this membership again.
 pub(super) fn leave_behind(member: &mut Member) {
     member.incarnation = Incarnation(member.incarnation.get().saturating_sub(1));
 }

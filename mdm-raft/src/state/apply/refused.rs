@@ -1,11 +1,11 @@
-//! Devices that are there and that their SDS does not use as they are, because they lack what was acknowledged: their part of
-//! the data directory is missing or another one's, or their files are of an earlier life.
+//! Devices that their SDS refuses to use because they lack acknowledged writes: their part of the data directory is
+//! missing or belongs to another device, or their files are from an earlier incarnation.
 //!
-//! What such a device holds may be the last copy of something, and its SDS cannot know. So it asks here whether the device
-//! may begin anew as an empty one. It may once every group with a copy on it is served by another copy and this one does not
-//! count any more ([`State::needed_on`]). All of that is looked at in one command: of two servers that lost the same thing at
-//! the same time at most one is told yes, because a group whose copies are both out of service is served by nobody. An
-//! operator may give up what is needed all the same.
+//! Such a device may hold the last replica of a placement group (PG), which its SDS cannot know. So the SDS asks the
+//! MDM for permission to reinitialise it. Permission is granted once every PG on the device is served by another
+//! replica and no longer needs this one ([`State::needed_on`]). The check runs within one command. If two servers lose
+//! the same data at once, at most one gets permission, because a PG with both replicas out of service has no primary.
+//! An operator can override the check.
 
 use pflex_proto::ids::{DeviceId, DeviceUuid, PgId, SdsId};
 
@@ -24,11 +24,11 @@ use crate::{
     },
 };
 
-/// Groups that an answer names one by one.
+/// Maximum number of PGs listed in an answer.
 const NAMED: usize = 8;
 
 impl State {
-    /// What becomes of a refused device, as the end of a sentence.
+    /// Returns a sentence suffix that says what will happen to a refused device.
     pub fn refusal_outlook(&self, device: &Device) -> String {
         if device.may_be_reset().is_err() {
             return String::new();
@@ -76,14 +76,15 @@ impl State {
         Ok(Answer::DeviceRefused(answer))
     }
 
-    /// Nobody has this device open any more. In a writeback pool other copies may have waited for what it had in memory (S14).
+    /// Records that a device was closed and lost its unflushed writes, which other replicas of a writeback pool may be
+    /// waiting for (S14).
     fn has_no_memory(&mut self, id: DeviceId) {
         let Some(life) = self.devices.get(id).map(|device| device.incarnation) else { return };
         let ended = Restarts::from([(id, Restart { before: life, now: life, forgot: true })]);
         self.settle_pgs(&[id].into(), &ended);
     }
 
-    /// What an SDS says of a device that it does not use, or that this one begins anew.
+    /// Builds the audit event for a device that was refused or is being reinitialised.
     pub(super) fn refuse_device_deed(&self) -> Option<Deed> {
         let (id, before, now) = self.devices.changes().next()?;
         let refused = now?.refused.as_ref()?;
@@ -105,7 +106,7 @@ impl State {
         .map(|deed| deed.severe(Severity::Warning))
     }
 
-    /// The present answer to a device that is out of service and `asks` whether it may begin anew.
+    /// Returns the answer for a refused device. `asks` means that its SDS requests permission to reinitialise it.
     pub fn judge_refused(&self, device: &Device, asks: bool) -> proto::DeviceRefused {
         let device_id = device.id.get();
         let given_up = device.refused.as_ref().is_some_and(|refused| refused.given_up);
@@ -113,7 +114,7 @@ impl State {
         if as_it_is {
             return proto::DeviceRefused { device_id, as_it_is, ..Default::default() };
         }
-        // An operator's word counts at once.
+        // An operator's decision overrides the checks.
         let why_not = if !asks || given_up {
             String::new()
         } else if self.is_recovering() {
@@ -124,14 +125,15 @@ impl State {
         proto::DeviceRefused { device_id, empty: given_up || (asks && why_not.is_empty()), why_not, as_it_is }
     }
 
-    /// The device that its SDS speaks of: by its uuid, or by its path if nobody can read that.
+    /// Finds a device of an SDS by UUID, or by path if the UUID is unreadable.
     pub fn device_refused_by(&self, sds: SdsId, uuid: &[u8], path: &str) -> Option<&Device> {
         let uuid = DeviceUuid::from_slice(uuid).ok();
         let is_it = |device: &&Device| uuid.map_or_else(|| device.path == path, |uuid| device.uuid == uuid);
         self.devices_of(sds).find(is_it)
     }
 
-    /// The groups that need the copy on a device that is out of service: nobody serves them, or it may yet be chosen (S11).
+    /// Returns the PGs that need the replica on an out-of-service device: they have no primary, or the replica can
+    /// still be chosen (S11).
     pub fn needed_on(&self, id: DeviceId) -> Vec<PgId> {
         let holds_data = |pg: PgId| self.pools.get(pg.pool).is_some_and(|pool| pool.used);
         let here = self.pgs.values().filter(|pg| pg.replicas.contains(&id) || pg.is_complete_on(id));
@@ -139,7 +141,8 @@ impl State {
         needed.map(|pg| pg.id).filter(|pg| holds_data(*pg)).collect()
     }
 
-    /// What a refused device holds is given up, whoever needs it; or what it lacks is, and it goes on as it is.
+    /// Records an operator's decision to discard a refused device's data even if PGs need it, or with `as_it_is` to use
+    /// its older files.
     pub(super) fn reset_device(&mut self, reset: &proto::ResetDevice) -> Effect {
         let id = DeviceId(reset.device_id);
         let object = format!("device {id}");

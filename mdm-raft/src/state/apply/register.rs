@@ -1,4 +1,4 @@
-//! Discovery: a process started and says where it is; an SDS also says which devices it has open.
+//! Registration: a process reports its addresses at startup, and an SDS also reports its open devices.
 
 use super::{
     Context, Effect, Refusal,
@@ -21,8 +21,8 @@ use crate::{
 };
 
 impl State {
-    /// SDSs and SDCs are created by an operator first; MDMs and consoles come into being here. Registering again is
-    /// harmless, and from the same process not even counted.
+    /// Registers a process. SDSs and SDCs must have been created first; MDMs and consoles are created here. Registering
+    /// again is harmless, and a repeat by the same process is not counted.
     pub(super) fn register(&mut self, context: Context, command: &proto::RegisterComponent) -> Effect {
         let kind = validate::kind(command.kind)?;
         let name = validate::name(&kind.to_string(), &command.name)?;
@@ -59,7 +59,8 @@ impl State {
         })
     }
 
-    /// A registration forgets that its process knows layers while an MDM is away or of an older release.
+    /// Records that processes support layers. A registration drops that flag while an MDM is down or runs an older
+    /// release.
     pub(super) fn note_layer_support(&mut self, note: &proto::NoteLayerSupport) -> Effect {
         let is_named = |registration: &Option<Registration>| {
             registration.as_ref().is_some_and(|it| note.process_ids.iter().any(|id| id == it.process.as_bytes()))
@@ -74,7 +75,7 @@ impl State {
     }
 
     pub(super) fn register_deed(&self, register: &proto::RegisterComponent) -> Deed {
-        // By its present name, which its process may not know yet.
+        // Use the current name, which the process may not know yet after a rename.
         let name = match register.kind() {
             proto::Kind::Sds => self.sds_registering_as(&register.name).map(|sds| sds.name.as_str()),
             proto::Kind::Sdc => self.sdc_registering_as(&register.name).map(|sdc| sdc.name.as_str()),
@@ -135,7 +136,7 @@ impl State {
             }
             opened.push(device);
         }
-        // Also for those that it has and did not open: they come back without another word.
+        // Include the SDS's unopened devices, because they can return without a new layer check.
         let pools =
             self.devices_of(id).filter_map(|device| device.pool).chain(opened.iter().filter_map(OpenedDevice::pool));
         let layered = pools.into_iter().find(|pool| self.is_layered(*pool)).filter(|_| !registration.follows_layers);
@@ -146,8 +147,8 @@ impl State {
         self.has_reported(sds, registration.process, opened.iter().filter_map(OpenedDevice::known))?;
         self.not_waiting(name, opened.iter().filter_map(OpenedDevice::known))?;
 
-        // Two servers under one name: the second would take the place of the first, which lives. A restart, also one with
-        // a new disk, brings a device that was there; a server that replaces another waits until that one is lost.
+        // Keep a second server with the same name from displacing a live one. A restart brings at least one known
+        // device, even with a new disk. A replacement server must wait until the old one is declared down.
         let stranger = !opened.is_empty() && opened.iter().all(|device| device.known().is_none());
         let has_devices = self.devices_of(id).any(|device| device.alive);
         if sds_alive && has_devices && !same_process && stranger {
@@ -157,7 +158,7 @@ impl State {
         }
 
         let component = Component { kind: Kind::Sds, id: id.get() };
-        // Who keeps failing is known, and kept out for a while (S23): the leader takes it back.
+        // A flapping SDS is recorded but stays out of service until the leader readmits it (S23).
         let alive = sds_alive || self.sds_kept_out(id, context.log_time).is_none();
         let registration = self.note_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
@@ -165,7 +166,7 @@ impl State {
             sds.registration = Some(registration);
             sds.alive = alive;
             sds.proven_dead = false;
-            // It knows its new name: the old one is free.
+            // The process uses its new name, so the former name is released.
             if sds.name == name {
                 sds.former_name = None;
             }
@@ -183,7 +184,7 @@ impl State {
         }))
     }
 
-    /// The newest process owns the SDC: tokens go to no other one (S9).
+    /// Registers an SDC process. Only the most recently registered process receives tokens (S9).
     fn register_sdc(&mut self, context: Context, name: &str, registration: Registration) -> Effect {
         let sdc = self.sdc_registering_as(name).ok_or_else(|| not_found("sdc", name))?;
         let (id, previous) = (sdc.id, sdc.registration.clone());
@@ -231,7 +232,7 @@ impl State {
         Ok(Answer::Registered(proto::Registered { id: component.id, device_ids: Vec::new(), registrations }))
     }
 
-    /// Counts a start and remembers it; the same process again only updates its addresses.
+    /// Counts a process start and adds it to the history. A repeat by the same process is not counted.
     fn note_registration(
         &mut self,
         component: Component,
@@ -240,16 +241,16 @@ impl State {
     ) -> Registration {
         let registration = match previous {
             Some(old) if old.process == new.process => {
-                // It may have counted before a restore that has forgotten it.
+                // The process may have counted starts that a restore has discarded.
                 let count = old.count.max(new.count - 1);
                 Registration { count, at_wall_ms: old.at_wall_ms, ..new }
             }
-            // What it comes with is one above what it has seen itself: the MDM may have forgotten some (S19).
+            // `new.count` is one above the count that the process has seen. A restored MDM may know fewer starts (S19).
             Some(old) => Registration { count: (old.count + 1).max(new.count), ..new },
             None => new,
         };
         self.history.put(HistoryRow { component, registration: registration.clone() });
-        // By number and not by distance: counts may skip.
+        // Trim by number of rows, not by count value, because counts may skip.
         let kept: Vec<_> = self.registrations_of(component).map(|row| row.count).collect();
         for oldest in kept.iter().take(kept.len().saturating_sub(MAX_REGISTRATIONS_KEPT)) {
             self.history.remove((component, *oldest));

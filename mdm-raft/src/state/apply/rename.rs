@@ -1,8 +1,8 @@
-//! New names. An id never changes, so nothing that refers to the object notices.
+//! Renames objects. Ids never change, so references are unaffected.
 //!
-//! An SDS or SDC says its name when its process registers, from a file that this command cannot change. So it answers to
-//! its former name too, until a process of it registers under the new one; until then nobody else may have the old name,
-//! or two servers could take themselves for one another.
+//! An SDS or SDC registers under the name in its configuration file, which this command cannot change. So its former
+//! name stays valid until it registers under the new one. Until then the former name is reserved, or two servers could
+//! register as each other.
 
 use super::{Effect, Refusal, audit::Deed, done, validate};
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     state::State,
 };
 
-/// The name is one that a component still answers to.
+/// Returns the error for a name that is still reserved as a component's former name.
 pub(super) fn reserved(kind: &str, name: &str, now: &str) -> Refusal {
     let what = format!(
         "{kind} {now} was called so, and answers to it until its process registers as {now}; choose another name, or \
@@ -22,7 +22,7 @@ pub(super) fn reserved(kind: &str, name: &str, now: &str) -> Refusal {
 impl State {
     pub(super) fn rename(&mut self, rename: &proto::Rename) -> Effect {
         let old = rename.name.as_str();
-        /// Finds, checks that the new name is free (or its own), and renames.
+        /// Looks up the object, checks that no other object has the new name, and renames it.
         macro_rules! rename {
             ($table:ident, $named:ident, $by_name:ident, $kind:literal) => {{
                 let id = self.$named(old)?.id;
@@ -33,7 +33,7 @@ impl State {
                 self.$table.update(id, |row| row.name = name);
                 done(id.get())
             }};
-            // A component: it keeps the name that its process knows.
+            // For an SDS or SDC: also keeps the name that its process registers under.
             ($table:ident, $named:ident, $by_name:ident, $formerly:ident, $kind:literal) => {{
                 let id = self.$named(old)?.id;
                 let name = validate::name($kind, &rename.new_name)?;

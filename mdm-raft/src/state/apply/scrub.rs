@@ -1,6 +1,6 @@
-//! Scrubs of pools as the log has them, and what is noted of disks.
+//! Pool scrubs and disk fault counters.
 //!
-//! The state says only that a pass is wanted and how the last one ended; how far it is, devices say in their beats.
+//! The state records only that a scrub was requested and how the last one ended. Devices report progress in heartbeats.
 
 use pflex_proto::ids::{DeviceId, Incarnation, PoolId};
 
@@ -74,7 +74,7 @@ impl State {
         Deed::new("pool.scrub", format!("pool {pool}"), what).severe(severity)
     }
 
-    /// What is no more than was noted before changes nothing, and is no event.
+    /// Records a device's fault counters. If none has increased, nothing changes and no audit event is created.
     pub(super) fn note_device(&mut self, context: Context, note: &proto::NoteDevice) -> Effect {
         let id = DeviceId(note.device_id);
         let faults = DeviceFaults {
@@ -95,7 +95,7 @@ impl State {
         done(id.get())
     }
 
-    /// What has come since the last note.
+    /// Builds the audit event for the faults counted since the previous report.
     pub(super) fn note_device_deed(&self, note: &proto::NoteDevice) -> Deed {
         let id = DeviceId(note.device_id);
         let mut changes = self.devices.changes().filter(|(device, ..)| *device == id);

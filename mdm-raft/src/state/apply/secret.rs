@@ -1,5 +1,6 @@
-//! Generations of the secret that signs tokens (S21): made, then signing once every live SDS verifies with it, then dropped
-//! when its last token has expired. At most two are valid at a time, so a rotation begins when the last one is over.
+//! Rotation of the token signing secret (S21). A new generation is created, starts signing once every live SDS can
+//! verify with it, and is dropped when its last token has expired. At most two are valid at a time, so rotations cannot
+//! overlap.
 
 use pflex_proto::ids::{KeyId, LogTime};
 
@@ -15,7 +16,7 @@ use crate::{
 };
 
 impl State {
-    /// A new generation, which verifies but does not sign yet.
+    /// Creates a new generation, which verifies tokens but does not sign yet.
     pub(super) fn rotate_secret(&mut self, rotate: &proto::RotateSecret) -> Effect {
         if let Some(next) = self.next_key() {
             let what =
@@ -40,7 +41,8 @@ impl State {
         Deed::new("cluster.rotate-secret", "secret", what)
     }
 
-    /// Every live SDS has the new generation: it signs from now on, and the old one ends with its last token.
+    /// Switches signing to the new generation, which every live SDS has. The old generation expires with its last
+    /// token.
     pub(super) fn sign_with_secret(&mut self, context: Context, sign: &proto::SignWithSecret) -> Effect {
         let key = KeyId(sign.key_id);
         let Some(cluster) = self.cluster().filter(|_| self.next_key() == Some(key)).cloned() else {
@@ -56,7 +58,7 @@ impl State {
         Deed::new("cluster.rotate-secret", "secret", format!("generation {} signs tokens", sign.key_id))
     }
 
-    /// Forgets a generation of which every token has expired, in log time.
+    /// Drops a generation whose tokens have all expired in log time.
     pub(super) fn drop_secret(&mut self, context: Context, drop: &proto::DropSecret) -> Effect {
         let key = KeyId(drop.key_id);
         let object = format!("secret {key}");

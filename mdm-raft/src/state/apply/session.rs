@@ -33,11 +33,12 @@ impl State {
             let what =
                 format!("it has {MAX_OUTCOMES_PER_SESSION} answers outstanding; say in `low_water` which have arrived");
             let refusal = Refusal::new(ErrorCode::Limit, format!("session {client}"), what);
-            // Not kept: it was not executed, and a retry after the mark has moved is.
+            // This outcome is not stored: the command did not run, and a retry will run once the low-water mark has
+            // advanced.
             return Outcome::of(context.revision, refusal.into_answer());
         }
         let outcome = self.execute(context, command);
-        // Closing the session was the last thing to remember.
+        // The command may have closed its own session, in which case no outcome is stored.
         if self.sessions.contains(client) {
             let kept = KeptOutcome { client, sequence, fingerprint, outcome: outcome.clone() };
             self.sessions.update(client, |session| session.kept = session.kept.saturating_add(kept.weight()));
@@ -46,7 +47,7 @@ impl State {
         outcome
     }
 
-    /// What the request answered before, or `None` when it is new.
+    /// Returns the stored outcome of a request, or `None` if the request is new.
     fn first_outcome(
         &mut self,
         context: Context,
@@ -82,12 +83,13 @@ impl State {
         Ok(None)
     }
 
-    /// What a retry of this request would be answered now.
+    /// Returns the outcome that a retry of this request would get.
     pub fn kept_outcome(&self, client: ClientId, sequence: ClientSequence) -> Option<&Outcome> {
         self.outcomes.get((client, sequence)).map(|kept| &kept.outcome)
     }
 
-    /// What a request began has ended: retries get this from now on, if the client may still ask.
+    /// Replaces a stored outcome when the operation that the request started has finished. Does nothing if none is
+    /// stored.
     pub(super) fn replace_outcome(&mut self, request: (ClientId, ClientSequence), outcome: Outcome) {
         let Some(before) = self.outcomes.get(request).cloned() else { return };
         let lighter = before.weight();
@@ -97,7 +99,7 @@ impl State {
         self.outcomes.put(kept);
     }
 
-    /// Moves a session's clock and low-water mark, and drops the outcomes below it.
+    /// Updates a session's last-seen time and low-water mark, and drops the outcomes below the mark.
     fn touch_session(&mut self, context: Context, client: ClientId, low_water: ClientSequence) {
         let answered: Vec<_> = self
             .outcomes
@@ -128,7 +130,7 @@ impl State {
 
     pub(super) fn open_session(&mut self, context: Context, open: &proto::OpenClientSession) -> Effect {
         let name = validate::text("session", "name", &open.name)?;
-        // Idle sessions end here, because only here a session may be missing room.
+        // Idle sessions are purged here, the only place where the table can be full.
         let idle: Vec<_> = self
             .sessions
             .values()
@@ -157,10 +159,10 @@ impl State {
     }
 }
 
-/// Tells a retry from a number used twice.
+/// Returns a checksum of the command body, which distinguishes a retry from a reused sequence number.
 fn fingerprint(command: &Command) -> u32 {
     let mut body = command.body.clone();
-    // The hash of one password is another one each time.
+    // Password hashes are salted, so they differ between retries.
     match &mut body {
         Some(Body::CreateUser(create)) => create.password_hash.clear(),
         Some(Body::ChangeUser(change)) => change.password_hash.clear(),

@@ -1,4 +1,4 @@
-//! Settings, and the leader's note that it held back a verdict (S23).
+//! Cluster settings, and the record of the mass-failure guard (S23).
 
 use super::{Context, Effect, audit::Deed, done, validate};
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl State {
-    /// All or none: a list with a bad entry changes nothing.
+    /// Changes settings atomically: one invalid entry changes nothing.
     pub(super) fn change_settings(&mut self, change: &proto::ChangeSettings) -> Effect {
         let mut settings = self.settings();
         for entry in &change.entries {
@@ -44,7 +44,8 @@ impl State {
         Deed::new("settings.change", "settings", what)
     }
 
-    /// A leader that hears too few SDSs says so before it hands over; its successor may act on the same finding.
+    /// Records that a leader withheld mass evictions before transferring leadership. Its successor may evict the same
+    /// servers.
     pub(super) fn hold_evictions(&mut self, context: Context, hold: &proto::HoldEvictions) -> Effect {
         validate::text("evictions", "reason", &hold.why)?;
         self.config.put(ConfigRow::EvictionHold(EvictionHold { by: hold.node_id, at: context.log_time }));

@@ -1,4 +1,4 @@
-//! IO tokens: who may use which volume until when. The record is made here; signing it is the service's (S20).
+//! IO tokens: which client may use which volume until when. The record is created here, and the service signs it (S20).
 
 use pflex_proto::{
     geometry::{CHUNK_SIZE, pg_of},
@@ -19,15 +19,15 @@ use crate::{
 };
 
 impl State {
-    /// One command for all volumes of an SDC (S20) and for all operations that wait in per-io mode (S21); each is granted or
-    /// refused by itself.
+    /// Issues tokens for the volumes of an SDC (S20) and for its pending per-io operations (S21). Each is granted or
+    /// refused individually.
     pub(super) fn issue_tokens(&mut self, context: Context, issue: &proto::IssueTokens) -> Effect {
         let id = SdcId(issue.sdc_id);
         let object = format!("sdc {id}");
         let sdc = self.sdcs.get(id);
         let sdc = sdc.ok_or_else(|| Refusal::new(ErrorCode::NotFound, &object, "there is no SDC of this id"))?;
         let process = validate::process(&object, &issue.process_id)?;
-        // S9: two processes with one id would hold each other's rights.
+        // S9: only the registered process gets tokens, or two processes with one id would share their rights.
         if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
             let what = "the cluster was restored from a backup; it registers first";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
@@ -60,7 +60,7 @@ impl State {
             }
         });
         issued.planned = planned.collect();
-        // Afterwards, because only what was granted needs room.
+        // Prune afterwards, because only granted tokens take up space.
         self.drop_old_tokens(context);
         Ok(Answer::TokensIssued(issued))
     }
@@ -73,7 +73,7 @@ impl State {
         plan: Option<&proto::IoPlan>,
     ) -> Result<TokenId, String> {
         let volume = self.volumes.get(id).ok_or("there is no such volume")?;
-        // S12: who holds a token may still reach the copy that is being given up.
+        // S12: a token holder might still reach the old primary that a forced promotion is replacing.
         let frozen = self.pools.get(volume.pool).and_then(|pool| pool.frozen.keys().next());
         if let Some(index) = frozen {
             let pg = PgId { pool: volume.pool, index: *index };
@@ -115,7 +115,7 @@ impl State {
         Ok(id)
     }
 
-    /// What a token for one operation says of it.
+    /// Validates a per-io token request and returns the device and operation that the token is bound to.
     fn plan(&self, volume: &Volume, mapping: &Mapping, wanted: &proto::IoPlan) -> Result<Plan, String> {
         if volume.token_mode != TokenMode::PerIo {
             return Err("the volume is in lease mode: its token is good for any operation".into());
@@ -131,7 +131,7 @@ impl State {
         let device = DeviceId(wanted.device_id);
         let device = self.devices.get(device).ok_or_else(|| format!("there is no device {device}"))?;
         let serves = |pg: &Pg| pg.replicas.contains(&device.id);
-        // Else a client could use up the room for used tokens at devices that it has no business with.
+        // Otherwise a client could fill the used-token table of devices that do not store its data.
         if !self.group_of(volume, ChunkIndex(from / chunk)).is_some_and(serves) {
             return Err(format!("device {} has no copy of the chunk that bytes {from} to {to} are in", device.id));
         }
@@ -144,8 +144,8 @@ impl State {
         self.pgs.get(PgId { pool: pool.id, index: pg_of(volume.vtree, chunk, pool.pg_count) })
     }
 
-    /// Keeps the table bounded (I10): records go some time after they expired, or when there are too many. The chain's
-    /// anchor moves with them, so the rest still verifies (S21).
+    /// Bounds the table (I10): drops records past their retention time, and the oldest when there are too many. The
+    /// hash chain's anchor advances with them, so the rest still verifies (S21).
     fn drop_old_tokens(&mut self, context: Context) {
         let excess = self.tokens.len().saturating_sub(MAX_TOKENS);
         let old: Vec<(TokenId, Link)> = self
@@ -167,7 +167,7 @@ impl State {
         }
     }
 
-    /// Adds what an SDS counted; tokens whose record is gone are passed over.
+    /// Adds the token usage that an SDS reported. Skips tokens whose record was dropped.
     pub(super) fn ack_tokens(&mut self, ack: &proto::AckTokens) -> Effect {
         let object = format!("sds {}", ack.sds_id);
         if !self.sds.contains(ack.sds_id.into()) {

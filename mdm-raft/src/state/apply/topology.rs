@@ -44,7 +44,7 @@ impl State {
         Deed::new("domain.create", format!("domain {}", create.name), "created")
     }
 
-    /// A new pool takes the devices of its domain that have none.
+    /// Creates a pool, which takes all unassigned devices of its domain.
     pub(super) fn create_pool(&mut self, create: &proto::CreatePool) -> Effect {
         let name = validate::name("pool", &create.name)?;
         if let Some(pool) = self.pool_by_name(&name) {
@@ -148,8 +148,9 @@ impl State {
         created(id.get(), false)
     }
 
-    /// The restore procedure of 0.3.0 adds newer servers and clients again. A catalog may have brought them back already.
-    /// Not for joins, which would take over an existing component.
+    /// Returns whether creating an existing SDS or SDC is tolerated. The restore procedure of 0.3.0 adds newer ones
+    /// again, and a catalog may already have restored them. This does not apply to joins, which would take over an
+    /// existing component.
     pub(super) fn may_add_again(&self) -> bool {
         self.is_recovering() && self.catalog_recovery().is_some()
     }
@@ -233,7 +234,7 @@ impl State {
         done(id.get())
     }
 
-    /// Its devices stay, without a pool, and its groups go: their ids are never used again.
+    /// Deletes a pool and its placement groups, whose ids are never reused. Its devices remain, unassigned.
     fn delete_pool(&mut self, name: &str) -> Effect {
         let id = self.named_pool(name)?.id;
         if let Some(volume) = self.volumes.values().find(|volume| volume.pool == id) {
@@ -271,7 +272,7 @@ impl State {
                 return Err(in_use("sds", name, what));
             }
         }
-        // Drained and empty: nobody needs them.
+        // All remaining devices are drained and empty.
         devices.into_iter().for_each(|device| drop(self.devices.remove(device)));
         self.sds.remove(id);
         self.forget_component(Component { kind: Kind::Sds, id: id.get() });
@@ -289,7 +290,7 @@ impl State {
         done(id.get())
     }
 
-    /// Health and history of a deleted component go with it.
+    /// Removes the health, host metadata and registration history of a deleted component.
     pub(in crate::state) fn forget_component(&mut self, component: Component) {
         self.health.remove(component);
         self.metadata.remove(component);

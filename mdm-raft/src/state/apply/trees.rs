@@ -1,9 +1,9 @@
-//! L13: after a restore the newest report of a tree replaces all that the backup says of it, volumes included. A
-//! snapshot that was deleted after the backup has no layer of its own any more, and would show a mixture; one that was
-//! taken later is there, and what was written since is in layers that the backup does not know.
+//! L13: after a restore, the newest report of a volume tree replaces the backup's version of the tree and its volumes.
+//! A snapshot deleted after the backup has been merged and would show mixed data. A snapshot taken later exists, and
+//! later writes are in layers that the backup does not know.
 //!
-//! These reports have no mappings. They count only if they are newer than the backup and than every catalog, as they are
-//! when the servers run a release without catalogs.
+//! These reports contain no mappings. They are used only if they are newer than the backup and every catalog, which is
+//! the case when the servers run a release without catalogs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ use crate::{
 };
 
 impl State {
-    /// The trees of a report that can still be adopted, checked.
+    /// Validates the trees in a report and returns those that can still be adopted.
     pub(super) fn reported_trees(&self, object: &str, report: &proto::ReportGroups) -> Result<Vec<KnownTree>, Refusal> {
         let last = self.counters().volume;
         let known = report.trees.iter().map(|bytes| {
@@ -49,7 +49,7 @@ impl State {
         Ok(known)
     }
 
-    /// Keeps the newest of each.
+    /// Stores the newest report of each tree.
     pub(super) fn note_trees(&mut self, reported: Vec<KnownTree>) {
         for known in reported {
             let newer = |before: &KnownTree| before.tree.changed < known.tree.changed;
@@ -59,19 +59,20 @@ impl State {
         }
     }
 
-    /// Refuses the end of a recovery while a server would write over what others have closed.
+    /// Rejects ending the recovery while a server without layer support would overwrite closed layers of a reported
+    /// tree.
     pub(super) fn follow_known_trees(&self) -> Result<(), Refusal> {
         let pools: BTreeSet<PoolId> = self.known_trees.values().map(|known| known.tree.pool).collect();
         pools.into_iter().try_for_each(|pool| self.follows_layers(pool))
     }
 
-    /// The reported trees that changed after the backup.
+    /// Returns the reported trees that changed after the backup.
     pub(super) fn trees_after_backup(&self) -> impl Iterator<Item = &KnownTree> {
         let backup = self.cluster().map(|cluster| cluster.revision_of_backup).unwrap_or_default();
         self.known_trees.values().filter(move |known| known.tree.changed > backup)
     }
 
-    /// A pool that was empty at the backup may have got data since.
+    /// Marks pools with reported trees as used: a pool that was empty in the backup may have received data since.
     pub(super) fn mark_reported_pools_used(&mut self) {
         let pools = self.trees_after_backup().map(|known| known.tree.pool);
         for id in pools.filter(|id| self.pgs_of(*id).next().is_some()).collect::<BTreeSet<_>>() {
@@ -79,8 +80,8 @@ impl State {
         }
     }
 
-    /// The trees of `pools` become what was known of them after the backup; returns which. A volume that has moved leaves its old
-    /// tree only if that is in one of the pools that are `unserved` since the restore.
+    /// Replaces the trees of `pools` with their newer reported versions and returns the ids of those that have volumes.
+    /// A migrated volume leaves its old tree only if that tree's pool is `unserved` since the restore.
     pub(super) fn adopt_trees(&mut self, pools: &BTreeSet<PoolId>, unserved: &BTreeSet<PoolId>) -> BTreeSet<VtreeId> {
         let is_idle = |volume: &Volume| volume.cut.is_none() && self.move_of(volume).is_none();
         let fits = |KnownTree { tree, .. }: &&KnownTree| {
@@ -92,11 +93,11 @@ impl State {
         for KnownTree { tree, volumes } in &mut all {
             let follows = |now: &Volume| now.vtree <= tree.id && unserved.contains(&now.pool) && is_idle(now);
             volumes.retain(|volume| self.volumes.get(volume.id).is_none_or(follows));
-            // L5: the heads may have been raised once already.
+            // L5: the head layers may already have been raised once.
             let present = volumes.iter().filter_map(|volume| self.trees.get(self.volumes.get(volume.id)?.vtree));
             tree.layers.runs = present.map(|tree| tree.layers.runs).fold(tree.layers.runs, u32::max);
         }
-        // A volume that has moved is in a tree with a higher id, and that one comes later.
+        // A migrated volume is in a tree with a higher id, which comes later and wins.
         let homes: BTreeMap<VolumeId, VtreeId> =
             all.iter().flat_map(|known| &known.volumes).map(|volume| (volume.id, volume.vtree)).collect();
         let mut adopted = BTreeSet::new();
@@ -112,7 +113,7 @@ impl State {
             self.pools.update(tree.pool, |pool| pool.used = true);
             for volume in volumes {
                 let before = self.volumes.get(volume.id);
-                // No token of before is good (S20).
+                // Invalidate all earlier tokens (S20).
                 let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
                 let epoch = before.map_or(epoch, |before| before.epoch.max(epoch));
                 let policy = before.and_then(|before| before.policy);
@@ -129,8 +130,8 @@ impl State {
         trees
     }
 
-    /// A server that nobody waited for may write a layer that nobody told of, and its head in force never falls (L5).
-    /// From now on all heads are above that one.
+    /// Raises the head layers of writable volumes above any unreported layer. A server that was declared lost may be
+    /// writing such a layer, and a server's head layer never decreases (L5).
     pub(super) fn raise_heads(&mut self, trees: &BTreeSet<VtreeId>) {
         let written = self.volumes.values().filter(|volume| !volume.frozen && trees.contains(&volume.vtree));
         let heads: Vec<_> = written.map(|volume| (volume.id, volume.vtree, volume.head)).collect();
@@ -141,7 +142,7 @@ impl State {
         }
     }
 
-    /// A name of after the backup may be that of another volume in it.
+    /// Renames adopted volumes whose names collide with another volume, for example one from the backup.
     fn part_names(&mut self, adopted: &BTreeSet<VolumeId>) {
         if adopted.is_empty() {
             return;
@@ -208,7 +209,7 @@ pub(super) fn known_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume,
         wrapped_key: raw.wrapped_key,
         frozen: raw.frozen,
         of: (raw.snapshot_of != 0).then_some(VolumeId(raw.snapshot_of)),
-        // Whatever was under way is void: its new head is as good as any.
+        // Any open snapshot barrier is dropped. The volume can keep the barrier's new head layer.
         cut: None,
         taken: (raw.taken_by != 0).then_some(CutId(raw.taken_by)),
         policy: None,

@@ -1,4 +1,4 @@
-//! People: made, changed, gone; and whether callers must be known at all.
+//! User accounts, and whether the client API requires authentication.
 
 use pflex_proto::roles::Role;
 
@@ -36,7 +36,8 @@ impl State {
         Deed::new("user.create", format!("user {}", create.name), format!("created as {role}"))
     }
 
-    /// What lets the user in now is another thing than before, so nobody stays in by what was.
+    /// Changes a user's role, password or disabled flag, and revokes the user's sessions and login codes. API keys
+    /// remain.
     pub(super) fn change_user(&mut self, change: &proto::ChangeUser) -> Effect {
         let id = self.named_user(&change.name)?;
         let object = format!("user {}", change.name);
@@ -85,7 +86,7 @@ impl State {
         self.user_by_name(name).map(|user| user.id).ok_or_else(|| validate::not_found("user", name))
     }
 
-    /// From now on callers must be known, or need not be.
+    /// Turns mandatory authentication on or off.
     pub(super) fn close_access(&mut self, close: &proto::CloseAccess) -> Effect {
         let Some(cluster) = self.cluster().cloned() else {
             return Err(Refusal::new(ErrorCode::NotBootstrapped, "cluster", "it is not bootstrapped yet"));
@@ -94,7 +95,7 @@ impl State {
         done(0_u64)
     }
 
-    /// Changes nothing but the audit.
+    /// Records an audit event for rejected callers. Changes no other state.
     pub(super) fn note_refusals(&mut self, context: Context, note: &proto::NoteRefusals) -> Effect {
         if note.callers.is_empty() || note.callers.len() > MAX_REFUSED_CALLERS {
             let what = format!("a note has 1 to {MAX_REFUSED_CALLERS} callers, this one {}", note.callers.len());
@@ -124,12 +125,12 @@ impl State {
     }
 }
 
-/// The role of a command.
+/// Converts a command's role field, rejecting an unspecified role.
 pub(super) fn role(object: &str, role: proto::Role) -> Result<Role, Refusal> {
     Role::from_log(role).ok_or_else(|| validate::invalid(object, "it needs a role: monitor, operator or admin"))
 }
 
-/// The hash that a member made; the password itself never gets here.
+/// Validates a password hash computed by an MDM. The password itself never reaches the log.
 fn password(user: &str, hash: &str) -> Result<String, Refusal> {
     if hash.starts_with("$argon2") && hash.len() <= MAX_TEXT_BYTES {
         return Ok(hash.to_owned());

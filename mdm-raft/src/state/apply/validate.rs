@@ -1,4 +1,4 @@
-//! Raw fields of a command into domain values, and names into objects.
+//! Validates raw command fields, converts them to domain values, and resolves names to objects.
 
 use pflex_common::registration::quoted;
 use pflex_proto::ids::{Incarnation, ProcessId};
@@ -53,7 +53,7 @@ pub(super) fn name(kind: &str, name: &str) -> Result<String, Refusal> {
     ))
 }
 
-/// Free text that is stored: bounded.
+/// Checks the length of free text that will be stored.
 pub(super) fn text(object: &str, field: &str, text: &str) -> Result<String, Refusal> {
     if text.len() <= MAX_TEXT_BYTES {
         return Ok(text.to_owned());
@@ -137,7 +137,7 @@ impl State {
         named_volume, volume_by_name, "volume": Volume;
     }
 
-    /// The domain of this name; with no name, the only one there is.
+    /// Returns the named domain, or the only domain if `name` is empty.
     pub(super) fn domain_or_only(&self, name: &str) -> Result<&Domain, Refusal> {
         if !name.is_empty() {
             return self.named_domain(name);
@@ -154,7 +154,7 @@ impl State {
         }
     }
 
-    /// The pool of this name; with no name, the only one there is.
+    /// Returns the named pool, or the only pool if `name` is empty.
     pub(super) fn pool_or_only(&self, name: &str) -> Result<&Pool, Refusal> {
         if !name.is_empty() {
             return self.named_pool(name);

@@ -1,9 +1,9 @@
-//! The leader's verdicts on SDSs: which are lost, wholly or some of their devices, and which are heard again (S23).
+//! Applies the leader's failure detection verdicts: an SDS or some of its devices are down, or an SDS is back (S23).
 //!
-//! All verdicts of one look come in one command. Each names the process it is about, and is accepted or refused by
-//! itself. Those that are accepted take effect together, in three steps: who is lost, then who may come back, then every
-//! group that any of it touches follows once. So no group moves to a server that the same look found lost: where both
-//! copies went at once, both stay in sync, and whichever returns first serves.
+//! All verdicts from one scan arrive in one command. Each names its process and is accepted or rejected individually.
+//! Accepted verdicts take effect together in three steps: failures, then readmissions, then one reconfiguration of each
+//! affected placement group. So no placement group fails over to a server that the same scan found down: if both
+//! replicas fail at once, both stay in sync, and the first to return serves.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(super) use proto::sds_verdict::Verdict;
 use super::pg::Restarts;
 
 impl Verdict {
-    /// Whom it is about.
+    /// Returns the SDS that the verdict is about.
     pub(super) const fn sds(&self) -> SdsId {
         match self {
             Self::Lost(lost) => SdsId(lost.sds_id),
@@ -45,7 +45,7 @@ impl Verdict {
 }
 
 impl State {
-    /// All verdicts of one look.
+    /// Applies all verdicts from one scan.
     pub(super) fn judge_sds(&mut self, context: Context, judge: &proto::JudgeSds) -> Effect {
         if judge.verdicts.len() > MAX_VERDICTS {
             return Err(validate::limit("cluster", MAX_VERDICTS, "verdicts in one command"));
@@ -61,7 +61,7 @@ impl State {
         Ok(Answer::Judged(proto::Judged { results: results.collect() }))
     }
 
-    /// The verdicts of one look that changed something.
+    /// Builds one audit event for the verdicts that changed the state, or `None` if none did.
     pub(super) fn judge_sds_deed(&self, judge: &proto::JudgeSds) -> Option<Deed> {
         let mut changed: BTreeSet<SdsId> = self.sds.changes().map(|(id, ..)| id).collect();
         changed.extend(self.devices.changes().filter_map(|(.., now)| Some(now?.sds)));
@@ -76,13 +76,13 @@ impl State {
         if deeds.len() < 2 {
             return deeds.pop();
         }
-        // The losses first: they are what people look for.
+        // List failures first, because operators look for those.
         deeds.sort_by_key(|deed| std::cmp::Reverse(deed.severity));
         let kind = deeds[0].kind;
         Some(Deed::of_several(kind, deeds))
     }
 
-    /// A verdict of its own: the named device lives are lost.
+    /// Applies a single verdict that an SDS or the named device incarnations are down.
     pub(super) fn sds_lost(&mut self, context: Context, lost: &proto::SdsLost) -> Effect {
         self.carry_out_one(context, &Verdict::Lost(lost.clone()))
     }
@@ -90,7 +90,7 @@ impl State {
     pub(super) fn sds_lost_deed(&self, lost: &proto::SdsLost) -> Deed {
         let kind = if lost.whole { "sds.lost" } else { "device.lost" };
         let kept_out = if lost.whole { self.kept_out_words(SdsId(lost.sds_id)) } else { self.devices_kept_out(lost) };
-        // Somebody has announced it, so it is no warning.
+        // Planned downtime is not a warning.
         let (planned, severity) = match lost.announced {
             _ if self.is_in_maintenance(SdsId(lost.sds_id)) => ("in maintenance: ", Severity::Info),
             true => ("", Severity::Info),
@@ -110,7 +110,7 @@ impl State {
         lost.devices.iter().find_map(device).unwrap_or_default()
     }
 
-    /// A verdict of its own: the same process is heard again.
+    /// Applies a single verdict that the same SDS process is sending heartbeats again.
     pub(super) fn sds_returned(&mut self, context: Context, returned: &proto::SdsReturned) -> Effect {
         self.carry_out_one(context, &Verdict::Returned(returned.clone()))
     }
@@ -125,7 +125,7 @@ impl State {
         done(verdict.sds().get())
     }
 
-    /// Executes verdicts together; each of the results is about the verdict in its place.
+    /// Applies verdicts together and returns one result per verdict, in order.
     fn carry_out(&mut self, context: Context, verdicts: &[Option<&Verdict>]) -> Vec<Result<(), Refusal>> {
         let mut named = BTreeSet::new();
         let mut results: Vec<Result<(), Refusal>> =
@@ -136,8 +136,8 @@ impl State {
                 touched.extend(self.lose(context, lost));
             }
         }
-        // Whose copy is the last there is, is asked of the state without those that were lost, and before anybody is
-        // back: it must not depend on the order of the verdicts.
+        // Decide which servers have a last replica after all failures and before any readmission, so that the result
+        // does not depend on the order of the verdicts.
         let mut back = Vec::new();
         for (verdict, result) in verdicts.iter().zip(&mut results) {
             if let (Some(Verdict::Returned(returned)), Ok(())) = (verdict, &result) {
@@ -157,7 +157,7 @@ impl State {
         results
     }
 
-    /// Whether a verdict is about the process that runs now, and the only one of its command about it.
+    /// Checks that a verdict is about the registered process and is the command's only verdict for that SDS.
     fn may_stand(&self, verdict: Option<&Verdict>, named: &mut BTreeSet<SdsId>) -> Result<(), Refusal> {
         let verdict = verdict.ok_or_else(|| validate::invalid("verdict", "it says nothing"))?;
         let object = format!("sds {}", verdict.sds());
@@ -171,12 +171,12 @@ impl State {
         Ok(())
     }
 
-    /// Takes an SDS, or some devices of it, out of service; returns the devices.
+    /// Takes an SDS or some of its devices out of service, and returns the affected devices.
     fn lose(&mut self, context: Context, lost: &proto::SdsLost) -> BTreeSet<DeviceId> {
         let id = SdsId(lost.sds_id);
         let mut devices = self.present_lives(id, &lost.devices);
         if lost.whole {
-            // The process that was lost had all of them open: a registration lists every open device.
+            // The failed process had all of them open, because a registration lists every open device.
             devices.extend(self.devices_of(id).map(|device| device.id));
             self.sds.update(id, |sds| {
                 sds.alive = false;
@@ -199,7 +199,7 @@ impl State {
         devices
     }
 
-    /// What an SDS that is heard again has open and may serve; refused while it is kept out because it fails too often.
+    /// Returns the devices of a returning SDS that may serve again. Fails during the SDS's readmission delay.
     fn readmitted(&self, context: Context, returned: &proto::SdsReturned) -> Result<BTreeSet<DeviceId>, Refusal> {
         let id = SdsId(returned.sds_id);
         let alive = self.sds.get(id).is_some_and(|sds| sds.alive);
@@ -224,13 +224,13 @@ impl State {
         }
     }
 
-    /// The named devices of an SDS that are still in the named life.
+    /// Returns the named devices of an SDS that are still in the named incarnation.
     fn present_lives(&self, sds: SdsId, lives: &[proto::DeviceLife]) -> BTreeSet<DeviceId> {
         lives
             .iter()
             .filter_map(|life| {
                 let device = self.devices.get(DeviceId(life.device_id))?;
-                // One that has not reported since a restore comes back by a registration only (S19).
+                // A device that has not reported since a restore can return only by registering (S19).
                 let present =
                     device.sds == sds && device.incarnation == Incarnation(life.incarnation) && !device.awaited;
                 present.then_some(device.id)

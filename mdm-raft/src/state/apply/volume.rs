@@ -49,7 +49,7 @@ impl State {
             counters.volume = counters.volume.next();
             counters.volume
         });
-        // From here on the pool's groups may hold data and are never placed anew.
+        // From now on the pool may hold data, so its placement groups are never placed from scratch again.
         self.pools.update(pool_id, |pool| pool.used = true);
         self.volumes.put(Volume {
             id,
@@ -81,7 +81,7 @@ impl State {
         Deed::new("volume.create", format!("volume {}", create.name), what)
     }
 
-    /// Whether a pool may promise `size` bytes more, `freed` of which it has promised already.
+    /// Checks that provisioning `size` bytes in place of `freed` bytes stays within the pool's over-commit limit.
     pub(super) fn room_for(&self, object: &str, pool: &Pool, size: ByteCount, freed: ByteCount) -> Result<(), Refusal> {
         let usage = self.space_of(pool);
         let total = (usage.provisioned.get() - freed.get()).saturating_add(size.get());
@@ -97,7 +97,7 @@ impl State {
         Err(Refusal::new(ErrorCode::NoCapacity, object, what))
     }
 
-    /// Only grows: shrinking takes a cut (S16).
+    /// Grows a volume. Shrinking needs a snapshot barrier instead (S16).
     pub(super) fn resize_volume(&mut self, resize: &proto::ResizeVolume) -> Effect {
         let volume = self.named_volume(&resize.name)?;
         let (id, old) = (volume.id, volume.size);
@@ -124,8 +124,8 @@ impl State {
         Deed::new("volume.resize", format!("volume {}", resize.name), what)
     }
 
-    /// Mapping again changes access and limits; taking rights away revokes the tokens that had them.
-    /// One that loses the right to write has its tokens revoked as by an unmapping.
+    /// Maps a volume to an SDC, or updates the access and limits of an existing mapping. A downgrade to read-only
+    /// revokes tokens as an unmap does.
     pub(super) fn map_volume(&mut self, context: Context, map: &proto::MapVolume) -> Effect {
         let (volume, pool, frozen) =
             self.named_volume(&map.volume).map(|volume| (volume.id, volume.pool, volume.frozen))?;
@@ -150,10 +150,10 @@ impl State {
             return Err(validate::limit(format!("volume {}", map.volume), MAX_MAPPINGS_PER_VOLUME, "mappings"));
         }
         let reduced = before.as_ref().is_some_and(|m| m.access == Access::ReadWrite && access == Access::ReadOnly);
-        // Said again, it waits again: who asks the second time may not know how the first ended.
-        // Nobody could ever write a read-only snapshot.
+        // A repeated downgrade waits for revocation again, because the caller may not know how the first attempt ended.
+        // A read-only snapshot never had write tokens.
         let again = !frozen && before.is_some_and(|m| m.access == Access::ReadOnly) && access == Access::ReadOnly;
-        // Who maps it has seen how it is.
+        // Mapping a volume acknowledges the warning that its data is missing.
         self.volumes.update(volume, |volume| volume.data = VolumeData::Presumed);
         let revoked = if reduced {
             Some(self.revoke_tokens(context, volume))
@@ -180,7 +180,8 @@ impl State {
         Deed::new("volume.map", format!("volume {}", map.volume), what)
     }
 
-    /// Takes no right away and gives none, so tokens and sessions stay as they are; clients follow the map.
+    /// Changes a mapping's rate limits. Tokens and sessions stay valid, and clients get the limits from the cluster
+    /// map.
     pub(super) fn limit_mapping(&mut self, limit: &proto::LimitMapping) -> Effect {
         let volume = self.named_volume(&limit.volume)?.id;
         let sdc = self.named_sdc(&limit.sdc)?.id;
@@ -204,8 +205,8 @@ impl State {
         Deed::new("volume.limits", format!("volume {}", limit.volume), what)
     }
 
-    /// Raises the volume's epoch (S20). The service waits for the SDSs; `tokens_expire_log_ms` bounds that wait, since
-    /// by then no token issued before this command is good on any of them, whatever they hear.
+    /// Unmaps a volume and raises its epoch (S20). The service then waits for the SDSs, at most until
+    /// `tokens_expire_log_ms`. By then all earlier tokens have expired, even on unreachable SDSs.
     pub(super) fn unmap_volume(&mut self, context: Context, unmap: &proto::UnmapVolume) -> Effect {
         let volume = self.named_volume(&unmap.volume)?.id;
         let sdc = self.named_sdc(&unmap.sdc)?.id;
@@ -221,8 +222,8 @@ impl State {
         Deed::new("volume.unmap", format!("volume {}", unmap.volume), what)
     }
 
-    /// Whether an SDC gets tokens. Taken back, it loses those for everything mapped to it; others of the same volumes get
-    /// new ones at once.
+    /// Grants or withdraws an SDC's approval to receive tokens. Withdrawal revokes the tokens of all volumes mapped to
+    /// the SDC; other clients of those volumes get new tokens at once.
     pub(super) fn approve_sdc(&mut self, context: Context, approve: &proto::ApproveSdc) -> Effect {
         let id = self.named_sdc(&approve.name)?.id;
         let had = self.sdcs.get(id).is_some_and(|sdc| sdc.approved);
@@ -237,7 +238,7 @@ impl State {
                 self.volumes.update(volume, |volume| volume.epoch = volume.epoch.next());
             }
         }
-        // Said again, it waits again; no volume is every server.
+        // A repeated withdrawal waits again. Volume id 0 makes the service wait for every server.
         Ok(Answer::Unmapped(proto::Unmapped {
             volume_id: 0,
             volume_epoch: 0,
@@ -258,7 +259,7 @@ impl State {
         self.revoked_by_now(context, volume)
     }
 
-    /// What waits for the servers to know the volume's present epoch.
+    /// Returns the answer that makes the service wait until the servers know the volume's current epoch.
     fn revoked_by_now(&self, context: Context, volume: VolumeId) -> proto::Unmapped {
         let epoch = self.volumes.get(volume).map(|volume| volume.epoch).unwrap_or_default();
         proto::Unmapped {
@@ -268,7 +269,8 @@ impl State {
         }
     }
 
-    /// In any order: what others see of it stays, and its snapshots do.
+    /// Deletes a volume. Its snapshots, and data that other volumes share, remain, so a tree can be deleted in any
+    /// order.
     pub(super) fn delete_volume(&mut self, context: Context, name: &str) -> Effect {
         let volume = self.named_volume(name)?;
         let id = volume.id;

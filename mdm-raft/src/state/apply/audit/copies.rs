@@ -1,4 +1,5 @@
-//! What the audit says of placement groups and their copies, from what the running apply has changed.
+//! Audit event text about placement groups (PGs) and their replicas, derived from the rows that the current command
+//! changed.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +8,18 @@ use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, SdsId};
 use super::labels::counted_copies;
 use crate::{command::proto, state::State};
 
-/// Groups that an event lists one by one.
+/// Maximum number of PGs that an event lists individually.
 const LISTED_GROUPS: usize = 16;
 
 impl State {
-    /// Which copies left and joined the in-sync sets that primaries proposed.
+    /// Describes which replicas left and joined the in-sync sets that primaries proposed.
     pub(in crate::state::apply) fn copies_moved(&self) -> String {
         let (mut left, mut joined) = (BTreeSet::new(), BTreeSet::new());
         let mut moved: BTreeSet<DeviceId> = BTreeSet::new();
         for (_, before, now) in self.pgs.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
             let has = |pg: &crate::state::model::Pg, device| pg.config.member(device).is_some();
-            // Whose copy has moved was not dropped.
+            // A replica that finished moving to another device is not reported as dropped.
             let gone = before.leaving.filter(|device| !now.replicas.contains(device));
             moved.extend(gone);
             let dropped = before.config.in_sync.iter().map(|m| m.device).filter(|device| Some(*device) != gone);
@@ -41,7 +42,7 @@ impl State {
         }
     }
 
-    /// S26: which copies turned out to lack committed writes, if any did.
+    /// Describes the replicas that turned out to lack committed writes (S26). Returns `None` if there were none.
     pub(in crate::state::apply) fn older_copies(&self, command: &proto::ReconfigurePgs) -> Option<String> {
         let named: BTreeSet<DeviceId> =
             command.proposals.iter().map(|proposal| DeviceId(proposal.lost_writes_device_id)).collect();
@@ -64,12 +65,13 @@ impl State {
         })
     }
 
-    /// Why copies were left out, if their primaries said that they do not hear them: "; sds1 does not hear sds2".
+    /// Names the servers whose replicas were dropped because the primary could not reach them: ": sds1 does not hear
+    /// sds2".
     pub(in crate::state::apply) fn who_is_not_heard(&self, reconfigure: &proto::ReconfigurePgs) -> String {
         let of = |proposal: &proto::Proposal| {
             let unheard = DeviceId(proposal.unheard_device_id);
             let id = PgId { pool: PoolId(proposal.pool_id), index: PgIndex(proposal.index) };
-            // A refused proposal has left nobody out.
+            // A rejected proposal dropped no replica.
             let is_out = self.pgs.get(id).is_some_and(|pg| pg.config.member(unheard).is_none());
             self.device(unheard).filter(|_| is_out && proposal.unheard_device_id != 0).map(|device| device.sds)
         };
@@ -82,7 +84,7 @@ impl State {
         format!(": {} does not hear {unheard}", name(SdsId(reconfigure.sds_id)))
     }
 
-    /// Which devices gave up places of copies to which others. All of a command in one sentence, however many groups.
+    /// Describes the source and target devices of all replicas that the command reassigned, in one sentence.
     pub(in crate::state::apply) fn places_moved(&self) -> String {
         let (mut left, mut came) = (BTreeSet::new(), BTreeSet::new());
         let mut copies = 0;
@@ -100,7 +102,7 @@ impl State {
         format!("{copies}: from {} to {}", list(&left), list(&came))
     }
 
-    /// Which devices had no room for copies, and what became of those.
+    /// Describes which devices had no space for replicas, and what happened to those replicas.
     pub(in crate::state::apply) fn found_no_room(&self, moves: &proto::MoveCopies) -> String {
         let full: BTreeSet<DeviceId> = moves.moves.iter().map(|step| DeviceId(step.from_device_id)).collect();
         let (mut off, mut elsewhere) = (0, BTreeSet::new());
@@ -124,7 +126,7 @@ impl State {
         what
     }
 
-    /// Which copies begin to move to which devices.
+    /// Describes the replica moves that the command started.
     pub(in crate::state::apply) fn moves_begun(&self, why: &str) -> String {
         let begun = self.pgs.changes().filter_map(|(.., now)| Some((now?.leaving?, now?.newcomer()?)));
         let begun: Vec<(DeviceId, DeviceId)> = begun.collect();
@@ -138,7 +140,7 @@ impl State {
         format!("{} {begin} to move for {why}: from {} to {}", counted_copies(copies), list(from), list(to))
     }
 
-    /// Which devices lead more groups than before.
+    /// Describes which devices received primary roles, and why.
     pub(in crate::state::apply) fn leads_moved(&self, into_reach: bool) -> String {
         let led = self.pgs.changes().filter_map(|(.., now)| now?.config.primary);
         let to: BTreeSet<DeviceId> = led.collect();
@@ -146,7 +148,7 @@ impl State {
         format!("{why}, to {}", self.device_labels(&to))
     }
 
-    /// Which pools have more groups than before.
+    /// Describes the PG splits that the command made. Returns `None` if there were none.
     pub(in crate::state::apply) fn doubled_words(&self) -> Option<String> {
         let doubled = self.pools.changes().filter_map(|(_, before, now)| Some((before?, now?)));
         let doubled = doubled.filter(|(before, now)| before.pg_count < now.pg_count);
@@ -157,7 +159,7 @@ impl State {
         (!words.is_empty()).then_some(words)
     }
 
-    /// Groups that were reported and are not part of the restored state.
+    /// Lists the PGs that devices reported but the restored state does not contain.
     pub(in crate::state::apply) fn dropped_reports(&self) -> String {
         let gone = self.group_reports.changes().filter(|(id, before, now)| {
             now.is_none() && !self.pgs.contains(*id) && before.is_some_and(|before| before.base.is_none())
@@ -172,7 +174,7 @@ impl State {
         }
     }
 
-    /// Copies that a group had in sync before and has no more.
+    /// Lists the devices that were in sync in the changed PGs before this command.
     pub(in crate::state::apply) fn given_up(&self) -> String {
         let before = self.pgs.changes().filter_map(|(_, before, _)| before);
         let members = before.flat_map(|pg| &pg.config.in_sync).map(|member| self.device_label(member.device));

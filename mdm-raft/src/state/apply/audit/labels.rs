@@ -1,4 +1,4 @@
-//! How the audit names objects.
+//! Names of objects in audit events.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ impl State {
         name.unwrap_or_else(|| format!("#{id}"))
     }
 
-    /// How long an SDS that keeps failing is kept out, as the end of a sentence.
+    /// Returns a sentence suffix with the readmission delay of a flapping SDS, or an empty string if there is no delay.
     pub(in crate::state::apply) fn kept_out_words(&self, id: SdsId) -> String {
         let now = self.log_time();
         let losses = self.losses_of(id)[1];
@@ -50,7 +50,7 @@ pub(in crate::state::apply) fn counted_copies(copies: u32) -> String {
     if copies == 1 { "1 copy".to_owned() } else { format!("{copies} copies") }
 }
 
-/// `1 device`, `2 devices`.
+/// Formats a count with its noun: `1 device`, `2 devices`.
 pub(in crate::state::apply) fn counted(n: usize, noun: &str) -> String {
     if n == 1 { format!("1 {noun}") } else { format!("{n} {noun}s") }
 }

@@ -1,4 +1,4 @@
-//! What the audit says of a recovery after a restore from backup.
+//! Audit events for the recovery that follows a restore from backup.
 
 use super::{Deed, labels::counted};
 use crate::{

@@ -35,34 +35,35 @@ use crate::{
     },
 };
 
-/// An upload that sends nothing for this long gives way to that of an older catalog.
+/// An upload that is idle for this long may be replaced by the upload of an older catalog.
 const UPLOAD_TIMEOUT_MS: u64 = 30_000;
 
-/// A catalog, and what it may replace.
+/// A catalog being adopted, and the scope of what it may replace.
 struct Adoption<'a> {
     catalog: &'a pb::ClusterMap,
     /// The recovery has not ended.
     recovering: bool,
     /// The pools that the catalog replaces, adds or removes.
     pools: BTreeSet<PoolId>,
-    /// How many restores the cluster had been through when the catalog was written. Each begins a new range of ids.
+    /// Number of restores before the catalog was written. Each restore starts a new id range.
     restores: u32,
 }
 
 impl Adoption<'_> {
-    /// Whether an id was given out before this restore, so that the catalog would have it if it still existed.
+    /// Returns whether `id` was allocated before this restore, so that the catalog would list the object if it still
+    /// existed.
     fn predates(&self, id: u32) -> bool {
         id / State::RESTORE_SKIP_SHORT <= self.restores
     }
 }
 
 impl State {
-    /// None unless the cluster was restored by a release with catalogs.
+    /// Returns the catalog recovery state, or `None` unless the cluster was restored by a release with catalogs.
     pub fn catalog_recovery(&self) -> Option<CatalogRecovery> {
         self.cluster()?.catalogs
     }
 
-    /// Whether a server that the cluster does not know may have been added after the backup, and may still send its catalog.
+    /// Returns whether an unknown server may have been added after the backup and may still upload its catalog.
     pub fn may_be_newer_than_backup(&self, sds: SdsId) -> bool {
         let predates_restore =
             sds.get() / Self::RESTORE_SKIP_SHORT < self.counters().sds.get() / Self::RESTORE_SKIP_SHORT;
@@ -70,7 +71,7 @@ impl State {
             && (self.is_recovering() || (predates_restore && self.devices.values().any(|device| device.awaited)))
     }
 
-    /// A provisional name for the holder of a certificate, if that is such a server.
+    /// Returns a provisional name for a certificate holder that may be a server added after the backup.
     pub fn name_of_newer_server(&self, member: &Member) -> Option<String> {
         let id = SdsId(member.id.try_into().ok()?);
         (member.part == Part::Sds && self.may_be_newer_than_backup(id)).then(|| format!("#{id}"))
@@ -135,7 +136,7 @@ impl State {
         indexes.into_iter().filter_map(|index| self.catalog_parts.remove(index)).flat_map(|part| part.bytes).collect()
     }
 
-    /// Returns the text and severity of the event.
+    /// Validates and adopts an uploaded catalog. Returns the text and severity of the audit event.
     fn adopt_catalog(
         &mut self,
         context: Context,
@@ -163,7 +164,8 @@ impl State {
         Ok((what, Severity::Critical))
     }
 
-    /// Returns the volumes that changed after the backup in pools that have served IO without this catalog.
+    /// Merges the catalog into the state. Returns the volumes that changed after the backup in pools that have already
+    /// served IO without this catalog.
     fn merge_catalog(&mut self, context: Context, catalog: &pb::ClusterMap) -> Result<Vec<String>, String> {
         let recovering = self.is_recovering();
         let is_open = |pool: &PoolId| recovering || self.pgs_of(*pool).next().is_none() || self.is_dormant(*pool);
@@ -185,7 +187,8 @@ impl State {
         Ok(too_late)
     }
 
-    /// The lost cluster may have been restored more often than the backup, and has then used higher ids than this one.
+    /// Raises the id counters. The lost cluster may have been restored again after the backup, and then used higher id
+    /// ranges.
     fn raise_counters(&mut self, restores: u32) {
         let (short, long) = ((restores + 1) * Self::RESTORE_SKIP_SHORT, u64::from(restores + 1) * Self::RESTORE_SKIP);
         let mut counters = self.counters();
@@ -222,7 +225,7 @@ fn restores_before(catalog: &pb::ClusterMap) -> Result<u32, String> {
     u32::try_from(restores).ok().filter(fits).ok_or_else(|| "its ids leave no range for another restore".to_owned())
 }
 
-/// Takes `wanted` if it is free, and otherwise a name that is made from the id.
+/// Reserves and returns `wanted` if that name is free, and otherwise a name derived from the id.
 fn claim_name(taken: &mut BTreeSet<String>, wanted: &str, id: impl Into<u64>) -> String {
     let mut names = std::iter::once(wanted.to_owned()).chain((id.into()..).map(|number| format!("restored-{number}")));
     names.find(|name| taken.insert(name.clone())).expect("there are more numbers than objects")

@@ -1,7 +1,7 @@
 //! Adopts the domains, pools, servers, devices, placement groups and clients of a catalog.
 //!
-//! They arrive as those of a backup do: servers and devices are awaited, and a placement group's configuration is only the base
-//! that the reports of its devices are compared with.
+//! They are treated like rows from a backup: servers and devices must still report, and a placement group's
+//! configuration is only the baseline that the reports of its devices are compared with.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ impl State {
                 domain: pool.domain,
                 name: claim_name(&mut taken, checked(&pool.name)?, id.get()),
                 copies: pool.copies,
-                // A device may have reported a later split.
+                // A device may have reported a later PG split.
                 pg_count: before.map_or(0, |it| it.pg_count).max(pool.pg_count),
                 first_pg_count: pool.first_pg_count,
                 write_policy: if pool.writeback { WritePolicy::Writeback } else { WritePolicy::Sync },
@@ -126,7 +126,7 @@ impl State {
         let mut servers: BTreeMap<_, _> = adoption.catalog.sds.iter().map(|sds| (SdsId(sds.id), sds)).collect();
         let names: BTreeSet<&String> = servers.values().map(|sds| &sds.name).collect();
         let with_devices: BTreeSet<SdsId> = self.devices.values().map(|device| device.sds).collect();
-        // Removed after the backup, or added again by hand before the catalog came.
+        // Obsolete: removed after the backup, or added again manually before the catalog arrived.
         let is_obsolete = |sds: &&Sds| {
             !servers.contains_key(&sds.id)
                 && !with_devices.contains(&sds.id)
@@ -162,16 +162,17 @@ impl State {
             });
         }
         for row in rows {
-            // Its configuration may still have the name that the backup knows.
+            // The server's configuration file may still use the name from the backup.
             let former_name = row.former_name.filter(|name| taken.insert(name.clone()));
-            // A process that still runs is then told to register again, and not that another one has replaced it.
+            // With an empty registration, a running process is asked to register again instead of being rejected as
+            // superseded.
             let registration = row.registration.or_else(|| with_devices.contains(&row.id).then(Registration::default));
             self.sds.put(Sds { former_name, registration, ..row });
         }
         Ok(())
     }
 
-    /// Also creates the fault sets of the adopted servers. The map does not have their names.
+    /// Adopts the domains and creates the fault sets of the adopted servers. The cluster map has no fault set names.
     fn adopt_domains(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
         let mut domains: BTreeMap<_, _> =
             adoption.catalog.domains.iter().map(|it| (DomainId(it.id), &it.name)).collect();
@@ -224,7 +225,8 @@ impl State {
         Ok(())
     }
 
-    /// A placement group without a primary, ahead of every epoch of the lost cluster. A replica that was moving is not.
+    /// Builds a placement group without a primary, with an epoch above all those of the lost cluster. A replica move
+    /// that was in progress is dropped.
     fn closed_group(&self, context: Context, id: PgId, known: &KnownConfig, copies: usize) -> Pg {
         let mut replicas = self.apart(id.pool, devices_first(&known.in_sync, &known.replicas));
         replicas.truncate(copies);
@@ -234,7 +236,7 @@ impl State {
         };
         let mut in_sync: Vec<Member> = known.in_sync.iter().filter_map(member).collect();
         if !self.is_recovering() {
-            // A registered device would serve at once. It counts again when the pool is reopened.
+            // A registered device would serve at once, so invalidate its membership until the pool is reopened.
             let is_registered = |it: &&mut Member| self.devices.get(it.device).is_some_and(|device| !device.awaited);
             in_sync.iter_mut().filter(is_registered).for_each(leave_behind);
         }
@@ -252,7 +254,7 @@ impl State {
     fn adopt_clients(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
         let clients: BTreeMap<_, _> = adoption.catalog.sdcs.iter().map(|sdc| (SdcId(sdc.id), sdc)).collect();
         let names: BTreeSet<&String> = clients.values().map(|sdc| &sdc.name).collect();
-        // Removed after the backup, or added again by hand before the catalog came.
+        // Obsolete: removed after the backup, or added again manually before the catalog arrived.
         let is_obsolete = |sdc: &&Sdc| {
             !clients.contains_key(&sdc.id)
                 && (adoption.predates(sdc.id.get()) || (sdc.registration.is_none() && names.contains(&sdc.name)))
@@ -291,7 +293,7 @@ fn awaited_device(context: Context, device: &DeviceInfo) -> Device {
         pool: device.pool,
         incarnation: device.incarnation,
         capacity: device.capacity,
-        // Until its registration brings the path.
+        // Placeholder until the device registers with its path.
         path: format!("disk {}", device.uuid),
         alive: false,
         losses: Losses::default(),

@@ -18,7 +18,8 @@ use crate::state::{
 };
 
 impl State {
-    /// Returns the volumes that changed after the backup in pools that have served IO without this catalog.
+    /// Adopts the catalog's volumes. Returns those that changed after the backup in pools that have already served IO
+    /// without this catalog.
     pub(super) fn adopt_volumes(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<Vec<String>, String> {
         let catalog = adoption.catalog;
         let trees = catalog.trees.iter().map(|tree| Ok((VtreeId(tree.id), tree_of(tree)?)));
@@ -32,7 +33,7 @@ impl State {
             let volume = known_volume(trees.get(&id).unwrap_or(&plain), raw.clone())?;
             let before = self.volumes.get(volume.id);
             let is_open = adoption.pools.contains(&pool) && before.is_none_or(|it| adoption.pools.contains(&it.pool));
-            // A tree that the cluster never knew replaces nothing, so it is taken into a pool in service as well.
+            // A volume tree that the cluster never knew replaces nothing, so it is adopted even into a pool in service.
             let is_new = before.is_none() && !present.contains(&id) && contains(&unaccounted, VolumeId(id.get()));
             if !is_open && (is_new || before.is_some_and(|it| it.size < volume.size || it.vtree < volume.vtree)) {
                 too_late.push(volume.name.clone());
@@ -44,7 +45,7 @@ impl State {
             }
         }
         let replaced: BTreeSet<VtreeId> = adopted.values().map(|(volume, _)| volume.vtree).collect();
-        // The ids of which the catalog knows whether they exist.
+        // The volume ids for which the catalog is authoritative.
         let unknown = catalog.unaccounted_volumes.iter().map(|ids| (VolumeId(ids.first), VolumeId(ids.last)));
         let unknown = unknown.chain(left.iter().map(|id| (*id, *id))).collect();
         let known = subtract(catalog.last_volume_id.map(|last| (VolumeId(1), VolumeId(last))).as_slice(), unknown);
@@ -66,7 +67,7 @@ impl State {
         trees.retain(|id, _| replaced.contains(id));
         for (id, mut tree) in trees {
             skip_after_restore(&mut tree.layers);
-            // L5: heads may have been raised already, for an older catalog or at the end of the recovery.
+            // L5: head layers may already have been raised, for an older catalog or at the end of the recovery.
             tree.layers.runs = tree.layers.runs.max(self.trees.get(id).map_or(0, |before| before.layers.runs));
             self.trees.put(tree);
         }
@@ -97,7 +98,7 @@ impl State {
         }
         for (id, (volume, mappings)) in adopted {
             let before = self.volumes.get(id);
-            // S20: no earlier token is valid.
+            // S20: invalidate all earlier tokens.
             let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
             let epoch = before.map_or(epoch, |before| before.epoch.next().max(epoch));
             let policy = before.and_then(|before| before.policy);
@@ -120,7 +121,7 @@ impl State {
     }
 }
 
-/// A move that was in flight is abandoned: its volumes are whole in their old tree.
+/// Decodes a volume tree. A migration that was in flight is abandoned: its volumes are intact in their old tree.
 fn tree_of(raw: &pb::Tree) -> Result<VolumeTree, String> {
     let layers = Tree::try_from(raw).map_err(|why| why.to_string())?;
     Ok(VolumeTree {
@@ -132,7 +133,8 @@ fn tree_of(raw: &pb::Tree) -> Result<VolumeTree, String> {
     })
 }
 
-/// Log time went back to that of the backup, so the old deadline would extend the protection by the age of the backup.
+/// Recomputes a protection deadline from the wall clock. The restore rewound log time, so the old deadline would extend
+/// the protection by the age of the backup.
 fn by_wall_clock(context: Context, protection: Protection) -> Protection {
     let left_ms = protection.until_wall_ms.saturating_sub(context.wall_time_ms);
     Protection { until: LogTime(context.log_time.get().saturating_add(left_ms)), ..protection }
