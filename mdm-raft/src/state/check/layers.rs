@@ -1,4 +1,4 @@
-//! What must hold of trees, snapshots and cuts.
+//! Invariants of volume trees, snapshots and snapshot barriers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::state::{
 };
 
 impl State {
-    /// Nobody writes what another one sees, and every tree is as small as it can be.
+    /// Checks that no volume writes a layer that another one reads, and that no tree keeps unreferenced layers.
     pub(super) fn check_layers(&self) -> Result<(), String> {
         let mut heads: BTreeMap<(VtreeId, LayerId), u32> = BTreeMap::new();
         let mut snapshots: BTreeMap<VolumeId, usize> = BTreeMap::new();
@@ -97,29 +97,29 @@ impl State {
         Ok(())
     }
 
-    /// What the running apply did to volumes and trees: nobody sees more or less than before, but for new layers, which
-    /// are empty.
+    /// Checks that the current command did not change the data that any volume sees. New layers are allowed, because
+    /// they are empty.
     pub(super) fn check_layers_step(&self) -> Result<(), String> {
         for (id, before, now) in self.trees.changes() {
             let Some(now) = now else { continue };
             let first = Tree::new();
-            // The tree that a move has filled goes on from the one that it left.
+            // The target tree of a migration is compared with the source tree.
             let fills = |tree: &&VolumeTree| tree.moving.as_ref().is_some_and(|moving| moving.to_tree == id);
             let before = before.or_else(|| self.trees.changes().filter_map(|(_, before, _)| before).find(fills));
             let before = before.map_or(&first, |before| &before.layers);
             let gone = before.gone.iter().flat_map(|gone| [gone.first, gone.last]);
             let known: Vec<LayerId> = before.live.iter().map(|node| node.layer).chain(gone).collect();
-            // What a recovery takes from the devices (L13) includes the restores and moves since the backup.
+            // Trees that a recovery adopts from devices (L13) include the rollbacks and migrations since the backup.
             let is_reported =
                 self.known_trees.contains(id) || self.known_trees.changes().any(|(known, ..)| known == id);
-            // A late report does not have the heads that were raised in a dormant pool, which nobody has written.
+            // A late report lacks the head layers that were raised in a dormant pool, which were never written.
             let is_replaced = |layer: &&LayerId| is_reported && layer.get() / RUN >= before.since;
             let was_recovering =
                 self.config.changes().any(|(_, row, _)| matches!(row, Some(ConfigRow::Cluster(it)) if it.recovering));
             for layer in known.iter().filter(|layer| !is_replaced(layer)) {
                 let (was, is) = (before.counts(*layer), now.layers.counts(*layer));
                 hold!(is != Counts::Newer, "tree {id} has forgotten layer {layer}");
-                // It also brings back what was deleted there meanwhile.
+                // A late report also brings back layers that were deleted in the meantime.
                 let is_late = is_reported && !was_recovering;
                 hold!(
                     was != Counts::OfNobody || is == was || is_late,
@@ -148,7 +148,7 @@ impl State {
         self.check_attempts()
     }
 
-    /// The snapshot whose content the running apply gave a volume.
+    /// Returns the snapshot that the current command rolled `volume` back to, if any.
     fn restored_from(&self, volume: VolumeId) -> Option<&Volume> {
         let mut ended = self.cuts.changes().filter(|(.., now)| now.is_none()).filter_map(|(_, before, _)| before);
         let cut = ended.find(|cut| cut.closes(volume).is_some())?;
@@ -156,7 +156,7 @@ impl State {
         self.volumes.get(snapshot).filter(|_| self.volumes.values().any(|safety| safety.taken == Some(cut.id)))
     }
 
-    /// L4: no attempt outlives a primary that took part in it, and nothing comes of one that is void.
+    /// Checks L4: a change of primary voids a barrier attempt, and a void attempt creates no volume.
     fn check_attempts(&self) -> Result<(), String> {
         for (id, before, now) in self.pgs.changes().filter(|_| !self.cuts.is_empty()) {
             let leads = |pg: &crate::state::model::Pg| {

@@ -1,6 +1,6 @@
-//! The invariants as code: after every apply in debug builds and simulation (I3, I5, S17 and plain consistency).
+//! Invariant checks, run after every apply in debug builds and simulation (I3, I5, S17 and referential consistency).
 //!
-//! `check` looks at one state; `check_step` compares it with the one before, for what may only grow.
+//! `check` validates one state; `check_step` validates the transition from the previous state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// Fails with a sentence unless the condition holds.
+/// Returns an error with the given message unless the condition holds.
 macro_rules! hold {
     ($condition:expr, $($why:tt)+) => {
         if !$condition {
@@ -27,14 +27,14 @@ macro_rules! hold {
     };
 }
 
-// After the macro, which it uses.
+// Declared after `hold!`, which it uses.
 mod layers;
 
 impl State {
-    /// Whether every invariant holds.
+    /// Checks all invariants of the current state.
     ///
     /// # Errors
-    /// A sentence that says which does not, and for what.
+    /// A message that names the violated invariant and the object.
     pub fn check(&self) -> Result<(), String> {
         self.check_names()?;
         self.check_topology()?;
@@ -54,7 +54,7 @@ impl State {
         Ok(())
     }
 
-    /// S21: one generation signs; besides it there is one on its way in or one on its way out, never both.
+    /// Checks S21: one generation of the secret signs, and at most one other is pending or retiring.
     fn check_secrets(&self) -> Result<(), String> {
         let Some(cluster) = self.cluster() else { return Ok(()) };
         let signing = self.secrets.get(cluster.newest_key);
@@ -73,7 +73,7 @@ impl State {
         Ok(())
     }
 
-    /// Nothing stands for somebody who is gone, and everything is bounded.
+    /// Checks that no credential outlives its user, and that the authentication tables are bounded.
     fn check_people(&self) -> Result<(), String> {
         let names: BTreeSet<&str> = self.users.values().map(|user| user.name.as_str()).collect();
         hold!(names.len() == self.users.len(), "{} users share {} names", self.users.len(), names.len());
@@ -108,7 +108,7 @@ impl State {
     fn check_topology(&self) -> Result<(), String> {
         for pool in self.pools.values() {
             hold!(self.domains.contains(pool.domain), "pool {} is in no domain", pool.name);
-            // S25: they only double.
+            // S25: the placement group (PG) count can only double.
             let (first, now) = (pool.first_pg_count, pool.pg_count);
             let came_so = first.is_power_of_two() && now.is_power_of_two() && first <= now && now <= MAX_PGS_PER_POOL;
             hold!(came_so, "pool {} was made with {first} groups and has {now}", pool.name);
@@ -116,7 +116,7 @@ impl State {
         for set in self.fault_sets.values() {
             hold!(self.domains.contains(set.domain), "fault set {} is in no domain", set.name);
         }
-        // Sets, not a search for each: a check follows each apply of a test.
+        // Build sets instead of searching per row: tests run this check after every apply.
         let former_sds: BTreeSet<&str> = self.sds.values().filter_map(|sds| sds.former_name.as_deref()).collect();
         let former_sdcs: BTreeSet<&str> = self.sdcs.values().filter_map(|sdc| sdc.former_name.as_deref()).collect();
         for sds in self.sds.values() {
@@ -160,7 +160,7 @@ impl State {
             hold!(pg.config.in_sync.len() <= pg.copies(), "pg {id} has more copies in sync than it should have");
             self.check_move(pg)?;
 
-            // I5: no two copies in one SDS or fault set, but for one that leaves.
+            // I5: no two replicas share an SDS or fault set, except for the source of a move.
             let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
             let mut servers = BTreeSet::new();
             for replica in &pg.replicas {
@@ -210,7 +210,7 @@ impl State {
             }
             let serves = |pg: &Pg, member: &Member| self.is_alive(member) && !pg.forgot.contains(&member.device);
             match config.primary {
-                // I3 and S2: the primary is an in-sync copy in its present life.
+                // I3 and S2: the primary is an in-sync replica in its current incarnation.
                 Some(primary) => hold!(
                     config.member(primary).is_some_and(|member| self.is_alive(member)),
                     "pg {id}: primary {primary} is not an in-sync copy that is alive"
@@ -220,7 +220,7 @@ impl State {
                     "pg {id} is unavailable although an in-sync copy is alive"
                 ),
             }
-            // S14: who waits for another one's memory counts, and nobody serves meanwhile.
+            // S14: only complete replicas are marked as having lost unflushed writes, and no marked replica serves.
             hold!(
                 pg.forgot.iter().all(|device| pg.is_complete_on(*device)),
                 "pg {id}: a copy that does not count has forgotten something"
@@ -237,7 +237,7 @@ impl State {
         Ok(())
     }
 
-    /// A copy that moves has a place to go to, where it can be filled.
+    /// Checks that a replica move has a valid target that can be resynced.
     fn check_move(&self, pg: &Pg) -> Result<(), String> {
         let (Some(leaving), Some(newcomer)) = (pg.leaving, pg.newcomer()) else { return Ok(()) };
         let id = pg.id;
@@ -254,7 +254,7 @@ impl State {
         Ok(())
     }
 
-    /// S19: nobody serves during a recovery, and each group is compared with what the backup says of it.
+    /// Checks S19: during a recovery no PG has a primary, and each has its baseline configuration from the backup.
     fn check_recovery(&self) -> Result<(), String> {
         if self.is_recovering() {
             for pg in self.pgs.values() {
@@ -291,7 +291,7 @@ impl State {
         self.check_layers()
     }
 
-    /// What is kept of components is of those there are, and bounded (I10).
+    /// Checks that health, metadata and history rows belong to existing components and are bounded (I10).
     fn check_components(&self) -> Result<(), String> {
         let known = |component: Component| match component.kind {
             Kind::Sds => self.sds.contains(component.id.into()),
@@ -333,13 +333,13 @@ impl State {
         for session in self.sessions.values() {
             let (sum, heaviest) = kept.get(&session.client).copied().unwrap_or_default();
             hold!(session.kept == sum, "client {} counts {} outcomes of {sum}", session.client, session.kept);
-            // What is over the limit was not when the last one was executed.
+            // The last outcome may take the total over the limit, which is checked before a command runs.
             hold!(sum - heaviest < MAX_OUTCOMES_PER_SESSION, "client {} has {sum} outcomes kept", session.client);
         }
         Ok(())
     }
 
-    /// Only the newest links: the whole chain is the audit's business.
+    /// Checks only the newest link of the token hash chain. The token audit verifies the whole chain.
     fn check_tokens(&self) -> Result<(), String> {
         let mut newest = self.tokens.values().rev();
         let chain = self.token_chain();
@@ -348,7 +348,7 @@ impl State {
             hold!(last.link == last.link_after(before), "token {} breaks the hash chain", last.id);
             hold!(last.link == chain.head, "the hash chain does not end at token {}", last.id);
         }
-        // One row more holds all that found no room.
+        // One extra row aggregates the sources that did not fit.
         let sources = self.bad_tokens.len();
         hold!(sources <= MAX_BAD_SOURCES + 1, "{sources} sources of refused tokens are kept");
         let untold = self.bad_tokens.values().find(|row| row.told_at.is_none());
@@ -356,15 +356,15 @@ impl State {
         Ok(())
     }
 
-    /// What the running apply changed may only have grown.
+    /// Checks the transition made by the current command: counters only grow, and no in-sync data is dropped.
     pub(super) fn check_step(&self) -> Result<(), String> {
-        // S19: a catalog replaces rows as a backup does. The state after it is no step from the one before.
+        // S19: a catalog replaces rows as a restore does, so the result is not a normal transition.
         if self.has_adopted_catalog() {
             return Ok(());
         }
-        // The end of a recovery chooses anew who was in sync (S19), and in a pool without volumes there is nothing to lose.
+        // The end of a recovery chooses new in-sync sets (S19), and a pool without volumes has no data to lose.
         let chosen = self.config.changes().any(|(key, ..)| key == super::rows::cluster::ConfigKey::Cluster);
-        // So does the return of servers that were given up, for the placement groups that had no primary since.
+        // The return of servers that were declared lost also chooses new sets, for PGs that have had no primary since.
         let had_base = self.group_reports.changes().filter(|(_, before, _)| before.is_some_and(|it| it.base.is_some()));
         let is_released = self
             .devices
@@ -380,13 +380,13 @@ impl State {
             if let (Some(before), Some(now)) = (before, now) {
                 let given_up = before.config.in_sync.iter().filter(|member| !now.replicas.contains(&member.device));
                 let come = now.config.in_sync.iter().filter(|member| before.config.member(member.device).is_none());
-                // A pool that is given fewer copies keeps as many in sync as it is to have.
+                // When the replica count is lowered, a full in-sync set of the new size remains.
                 let surplus = now.copies() < before.copies() && now.config.in_sync.len() == now.copies();
                 hold!(
                     !holds_data(id) || surplus || given_up.count() <= come.count(),
                     "pg {id} gave up the place of a copy that was in sync"
                 );
-                // A copy that moved leaves when nothing is lost by it.
+                // The source of a move leaves only if that does not reduce redundancy.
                 let gone = before.leaving.filter(|device| !now.replicas.contains(device));
                 hold!(
                     gone.is_none()
@@ -396,14 +396,14 @@ impl State {
                     "pg {id} has fewer copies after one has moved"
                 );
                 let (old, new) = (&before.config, &now.config);
-                // S11: the same configuration may only be activated, or its holders restart.
+                // S11: without a new epoch, a configuration can only be activated or have its holders restart.
                 let same =
                     Pg { holders: before.holders.clone(), forgot: before.forgot.clone(), ..now.clone() } == *before;
                 let devices = |pg: &Pg| pg.holders.iter().map(|member| member.device).collect::<Vec<_>>();
                 if same && (now.is_activated() || devices(now) == devices(before)) {
                     continue;
                 }
-                // Copies are chosen from those that have everything, or come by a primary that answers.
+                // New in-sync replicas must be holders, or be proposed by an activated primary.
                 let known = |member: &Member| before.is_complete_on(member.device);
                 hold!(
                     !holds_data(id) || now.forced || before.is_activated() || new.in_sync.iter().all(known),
@@ -411,7 +411,7 @@ impl State {
                 );
                 hold!(new.epoch > old.epoch, "pg {id} changed from epoch {} to {}", old.epoch, new.epoch);
                 hold!(new.volatility >= old.volatility, "pg {id} went back in volatility");
-                // S14: a copy serves that kept its memory, or the id is another one.
+                // S14: either an in-sync replica kept its unflushed writes, or the volatility id changes.
                 let kept = |member: &Member| old.in_sync.contains(member) && !before.forgot.contains(&member.device);
                 let policy = self.pools.get(id.pool).map(|pool| pool.write_policy);
                 hold!(
@@ -431,7 +431,7 @@ impl State {
                 hold!(now.incarnation >= before.incarnation, "device {id} went back to an older life");
                 let lost = before.alive && !now.alive;
                 hold!(!lost || now.lost_at.is_some(), "device {id} was lost and nobody knows since when");
-                // Who was in maintenance until now is missed since now.
+                // `lost_at` restarts when the SDS leaves maintenance.
                 let (sds, missed) = (now.sds, Some(self.log_time()));
                 let left = |sds: &super::model::Sds| sds.maintenance.is_some() && !self.is_in_maintenance(sds.id);
                 let left = self.sds.changes().any(|(id, was, _)| id == sds && was.is_some_and(left));
@@ -475,7 +475,7 @@ impl State {
         self.check_layers_step()
     }
 
-    /// S25: groups only double, all of a pool at once, in a new epoch; and each is what that was which it is a part of.
+    /// Checks S25: all PGs of a pool split at once, in a new epoch, and each child has the configuration of its parent.
     fn check_doubled(&self) -> Result<(), String> {
         for (id, before, now) in self.pools.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
@@ -499,7 +499,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether the running apply changed anything but sessions and its own position.
+    /// Returns whether the current command changed anything other than sessions and the log position.
     pub(super) fn has_effects(&self) -> bool {
         let config = self.config.changes().any(|(key, ..)| key != super::rows::cluster::ConfigKey::Position);
         config

@@ -1,4 +1,5 @@
-//! The authority by whose certificates the cluster's processes know one another, and the tokens with which new ones join.
+//! The certificate authority (CA) by which the cluster's processes authenticate each other, and the join tokens for new
+//! ones.
 
 use std::fmt;
 
@@ -7,29 +8,29 @@ use pflex_proto::ids::LogTime;
 
 use super::TokenHash;
 
-/// Which authority of the cluster, from 1. The newest signs; those before it are still trusted.
+/// The generation of a CA, counted from 1. The newest CA signs; earlier ones are still trusted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Generation(pub u32);
 
-/// Whom the cluster's processes trust.
+/// A CA that the cluster's processes trust.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Authority {
-    /// Which.
+    /// The CA's generation.
     pub generation: Generation,
-    /// Its own certificate, as PEM.
+    /// The root certificate, as PEM.
     pub certificate: String,
-    /// Its certificate by the one before it, as PEM: so that it is believed by who trusts only that one.
+    /// The CA's certificate cross-signed by its predecessor, as PEM, for peers that trust only the predecessor.
     pub between: String,
-    /// Wall clock, for people.
+    /// Creation time by wall clock, for display.
     pub made_at_ms: u64,
-    /// Since when it signs.
+    /// Log time at which this CA began signing.
     pub since: LogTime,
 }
 
-/// What signs for an authority. A table of its own, because no backup has it.
+/// A CA's private key. It has its own table because backups exclude it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AuthorityKey {
-    /// Whose.
+    /// The CA's generation.
     pub generation: Generation,
     /// PKCS #8; never printed (I7).
     pub key: Vec<u8>,
@@ -47,30 +48,31 @@ impl fmt::Debug for AuthorityKey {
     }
 }
 
-/// The revision that made the token; the token names it.
+/// A join token's id: the revision that created it. The token contains this id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct JoinTokenId(pub u64);
 
-/// Lets one process join.
+/// A single-use token that admits one process to the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinToken {
-    /// Which.
+    /// The token's id.
     pub id: JoinTokenId,
-    /// Of what the process must show.
+    /// Hash of the secret that the process must present.
     pub hash: TokenHash,
-    /// As what it may join, and as nothing else.
+    /// The only component type that may join with this token.
     pub part: Part,
-    /// Under which name; empty: it says one.
+    /// The component's name; empty if the process chooses one.
     pub name: String,
-    /// Where an SDS comes; empty: the only domain.
+    /// The protection domain for an SDS; empty means the only domain.
     pub domain: String,
-    /// With which others an SDS fails.
+    /// The fault set for an SDS.
     pub fault_set: String,
-    /// When it ends.
+    /// Expiry time.
     pub until: LogTime,
-    /// Wall clock, for people.
+    /// Creation time by wall clock, for display.
     pub made_at_ms: u64,
-    /// Who has used it. Kept until its time is over, so that a lost answer can be had again, and nobody else is left wondering.
+    /// The process that used the token. A used token is kept until it expires, so that this process can retry and any
+    /// other gets a precise error.
     pub used: Option<JoinUse>,
 }
 
@@ -82,11 +84,11 @@ impl JoinToken {
     }
 }
 
-/// How a token was used.
+/// The process that used a join token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinUse {
-    /// Of the process that used it.
+    /// The process's public key.
     pub public_key: Vec<u8>,
-    /// Its number among those of its part.
+    /// The component id that the process received.
     pub id: u64,
 }

@@ -1,42 +1,42 @@
-//! Tokens that SDSs refused for what is wrong with them, by source.
+//! Counts of IO tokens that SDSs rejected, by source.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use pflex_proto::ids::{LogTime, SdcId, SdsId};
 
-/// Who sent them. Nobody has proven the id: it is what the client greeted with.
+/// The sender of rejected tokens. The SDC id is unauthenticated: it comes from the client's handshake.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BadSource {
-    /// As it greeted.
+    /// The SDC id claimed in the handshake.
     pub sdc: SdcId,
-    /// Where it connected from.
+    /// The peer address.
     pub address: IpAddr,
 }
 
 impl BadSource {
-    /// All sources that were not told apart: no client connects from this address.
+    /// Aggregates all sources that are not tracked individually. No client connects from this address.
     pub const OTHERS: Self = Self { sdc: SdcId(0), address: IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
 }
 
-/// How many, by what was wrong with them.
+/// Counts of rejected tokens, by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Flaws {
     /// Signature or MAC does not match.
     pub forged: u64,
-    /// Their end had come.
+    /// The token had expired.
     pub expired: u64,
-    /// The volume's epoch was raised since.
+    /// The volume's epoch was raised after the token was issued.
     pub revoked: u64,
-    /// The request came before.
+    /// The request was a replay.
     pub replayed: u64,
-    /// Another client's, process's, volume's or cluster's.
+    /// The token belongs to another client, process, volume or cluster.
     pub foreign: u64,
     /// Signed with a secret that the SDS did not have.
     pub unknown_key: u64,
 }
 
 impl Flaws {
-    /// Each with its name, those first that no honest client sends.
+    /// Returns each count with its name, starting with the reasons that no well-behaved client causes.
     pub fn by_name(self) -> [(&'static str, u64); 6] {
         [
             ("forged", self.forged),
@@ -48,18 +48,18 @@ impl Flaws {
         ]
     }
 
-    /// Whether some of them cannot come from an honest client. One that was away meets the end of its lease, the
-    /// revocation of its tokens, and secrets that have changed.
+    /// Returns whether any rejection indicates a misbehaving client. Expired and revoked tokens and unknown keys are
+    /// normal for a client that was disconnected.
     pub fn accuse(self) -> bool {
         self.forged > 0 || self.replayed > 0 || self.foreign > 0
     }
 
-    /// All of both.
+    /// Returns the sum of both counts.
     pub fn plus(self, more: Self) -> Self {
         self.with(more, u64::saturating_add)
     }
 
-    /// Those that `before` lacks.
+    /// Returns the increase since `before`.
     pub fn since(self, before: Self) -> Self {
         self.with(before, u64::saturating_sub)
     }
@@ -76,21 +76,21 @@ impl Flaws {
     }
 }
 
-/// What one source sent.
+/// The rejected tokens of one source.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BadTokens {
-    /// Who.
+    /// The sender.
     pub source: BadSource,
-    /// All of them.
+    /// Total counts.
     pub refused: Flaws,
-    /// Those that an event has told.
+    /// The counts already reported in audit events.
     pub told: Flaws,
-    /// When that was; none yet only while its first command is applied.
+    /// Time of the last audit event; `None` only while the source's first command is being applied.
     pub told_at: Option<LogTime>,
-    /// The first.
+    /// Time of the first rejection.
     pub first: LogTime,
-    /// The last.
+    /// Time of the latest rejection.
     pub last: LogTime,
-    /// Who refused that.
+    /// The SDS that reported the latest rejection.
     pub by: SdsId,
 }

@@ -14,7 +14,7 @@ pub struct CatalogRecovery {
 /// A part of the one catalog that is being uploaded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CatalogPart {
-    /// From 0.
+    /// Index of the part, from 0.
     pub index: u32,
     /// The uploading process.
     pub process: ProcessId,

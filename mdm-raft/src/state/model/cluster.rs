@@ -1,4 +1,4 @@
-//! The cluster's identity, its counters, its secrets, and who takes part in it.
+//! The cluster's identity, id counters, secrets and registered components.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -9,34 +9,35 @@ use pflex_proto::ids::{
 
 use super::{CatalogRecovery, CutId, JobId, Lineage, Registration};
 
-/// Who the cluster is; made once by the bootstrap command.
+/// The cluster's identity, created by the bootstrap command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cluster {
     /// Checked on every connection and at every open of a store.
     pub id: ClusterId,
     /// Raised by a restore from backup (S19).
     pub generation: ClusterGeneration,
-    /// The secret that signs.
+    /// Id of the secret that currently signs tokens.
     pub newest_key: KeyId,
-    /// Restored from a backup, and the operator has not said yet that every SDS reported: no group is served (S19).
+    /// The cluster was restored and the operator has not yet ended the recovery. No placement group is served (S19).
     pub recovering: bool,
-    /// The last device id that the backup knew; none if the cluster never was restored. Ids between it and where the
-    /// restore went on belong to devices that came after the backup.
+    /// The last device id in the backup; `None` if the cluster was never restored. Ids between this one and the range
+    /// that the restore started belong to devices added after the backup.
     pub devices_of_backup: Option<DeviceId>,
-    /// Since the restore a device of an older build has reported. It named no volumes, so of none can be said that it has no data.
+    /// A device of an older build reported after the restore without listing its volumes, so no volume can be declared
+    /// empty.
     pub volumes_unnamed: bool,
-    /// The last command that the backup had, or the newest catalog that has replaced it; 0 if there was none.
+    /// Last revision of the backup, or of the newest catalog that replaced it; 0 if there was neither.
     pub revision_of_backup: Revision,
-    /// None unless it was restored by a release with catalogs.
+    /// `None` unless the cluster was restored by a release with catalogs.
     pub catalogs: Option<CatalogRecovery>,
-    /// What the log can say of its past.
+    /// Log history, used to detect rolled-back MDMs.
     pub lineage: Lineage,
-    /// Callers of the client API must be known: logged in, or the owner of the member's host.
+    /// The client API requires authentication: a login, or being the owner of the MDM's host.
     pub closed: bool,
 }
 
 impl Cluster {
-    /// A cluster that was never restored.
+    /// Creates the record of a new cluster.
     pub fn new(id: ClusterId, newest_key: KeyId, closed: bool) -> Self {
         Self {
             id,
@@ -53,11 +54,11 @@ impl Cluster {
     }
 }
 
-/// Every id an MDM ever had. It belongs to one store for ever: a directory that was lost and made anew would forget its
-/// votes (S18).
+/// The store UUID of every MDM id ever used. An id is bound to one store permanently, because a recreated data
+/// directory would forget its Raft votes (S18).
 pub type MdmStores = BTreeMap<MdmId, StoreUuid>;
 
-/// The last id given out of each space; ids are never reused.
+/// The last id allocated in each id space. Ids are never reused.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[allow(missing_docs, reason = "each field is the space its type names")]
 pub struct Counters {
@@ -78,43 +79,46 @@ pub struct Counters {
 /// The last command applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Position {
-    /// Its log index.
+    /// The command's log index.
     pub revision: Revision,
-    /// Its log time.
+    /// The command's log time.
     pub log_time: LogTime,
-    /// Every command since the lineage began was applied by a build that keeps it.
+    /// Every command since the lineage began was applied by a build that maintains the lineage.
     pub keeps_lineage: bool,
-    /// The highest version of any command so far, refused ones too: a member must read them to replay the log. 0: at most 7.
+    /// The highest command version in the log, including rejected commands. A member must support it to replay the log.
+    /// 0 means at most 7.
     pub command_version_used: u32,
 }
 
-/// The last time a leader held back verdicts that would have cost over half of the SDSs (S23).
+/// The last time the mass-failure guard kept a leader from declaring more than half of the SDSs down (S23).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EvictionHold {
-    /// The MDM that led.
+    /// Id of the MDM that was the leader.
     pub by: u64,
-    /// When.
+    /// Log time of the hold.
     pub at: LogTime,
 }
 
 impl EvictionHold {
-    /// Nothing is moved for this long: a few elections and their grace.
+    /// No replicas are moved for this long, which covers a few elections and their grace periods.
     const GOOD_MS: u64 = 60_000;
-    /// A hand-over takes a second or two, also on a busy machine. Who leads later has another reason to.
+    /// A leadership transfer takes a second or two, even on a busy machine. A later leadership is unrelated to the
+    /// hold.
     const HAND_OVER_MS: u64 = 10_000;
 
-    /// Whether what was not heard may still be missing.
+    /// Returns whether the hold is recent enough that the silent servers may still be missing.
     pub fn is_recent(&self, now: LogTime) -> bool {
         now.get().saturating_sub(self.at.get()) < Self::GOOD_MS
     }
 
-    /// Whether the leadership that began then is to look at the same servers again.
+    /// Returns whether the leadership that started at `began` resulted from this hold, and must check the same servers
+    /// again.
     pub fn led_to(&self, began: LogTime, now: LogTime) -> bool {
         self.is_recent(now) && began.get().saturating_sub(self.at.get()) < Self::HAND_OVER_MS
     }
 }
 
-/// 32 bytes nobody but MDMs and SDSs may see; never printed (I7).
+/// A 32-byte secret that only MDMs and SDSs may see. It is never printed (I7).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub [u8; 32]);
 
@@ -133,15 +137,15 @@ impl fmt::Debug for Secret {
 /// A generation of the cluster secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SecretRow {
-    /// Its number.
+    /// The generation's key id.
     pub key: KeyId,
-    /// The bytes.
+    /// The key material.
     pub secret: Secret,
-    /// When the last token it signed expires; none while it signs, and before.
+    /// When the last token signed with this secret expires; `None` until the secret is retired.
     pub last_expiry: Option<LogTime>,
 }
 
-/// What a component is.
+/// The type of a component.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[allow(missing_docs, reason = "the names of the four processes")]
 pub enum Kind {
@@ -162,43 +166,43 @@ impl fmt::Display for Kind {
     }
 }
 
-/// One component; ids are counted per kind (MDMs and consoles share one count).
+/// Identifies a component. Ids are counted per kind, except that MDMs and consoles share one counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Component {
-    /// What it is.
+    /// The component's type.
     pub kind: Kind,
-    /// Its id among those.
+    /// The id within that type.
     pub id: u32,
 }
 
-/// A registered MDM or console: found by others through the registry, not part of the map.
+/// A registered MDM or console. These are discovered through the registry and are not in the cluster map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// Which one.
+    /// The component's kind and id.
     pub component: Component,
-    /// Its name; unique per kind.
+    /// The name, unique per kind.
     pub name: String,
-    /// Its last registration.
+    /// The latest registration.
     pub registration: Registration,
 }
 
-/// The machine that a component's process runs on, as it said when it registered; for people.
+/// Information about a component's host, as reported at registration. For display only.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeMetadata {
-    /// Whose.
+    /// The component.
     pub component: Component,
-    /// What the machine calls itself.
+    /// The host name.
     pub host_name: String,
-    /// Its operating system.
+    /// The operating system.
     pub os: String,
-    /// Its kernel's version.
+    /// The kernel version.
     pub kernel: String,
-    /// Its processors' kind.
+    /// The CPU architecture.
     pub architecture: String,
-    /// When it was started, by its own wall clock.
+    /// Boot time by the host's own wall clock.
     pub booted_at_ms: u64,
     /// Processors that the process may use.
     pub cores: u32,
-    /// Its memory.
+    /// Total memory.
     pub memory_bytes: u64,
 }

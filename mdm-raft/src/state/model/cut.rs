@@ -1,7 +1,6 @@
-//! Trees of volumes with more than one layer, and cuts: the moments at which volumes go over from one layer to the
-//! next.
+//! Volume trees with more than one layer, and snapshot barriers (`Cut`), at which volumes switch to a new layer.
 //!
-//! Snapshots and clones are volumes (`Volume`); what a tree's layers mean is in `pflex_proto::tree`.
+//! Snapshots and clones are volumes (`Volume`). `pflex_proto::tree` defines the layers of a tree.
 
 use std::fmt;
 
@@ -13,7 +12,7 @@ use pflex_proto::{
 
 use super::Tick;
 
-/// A cut. None is given out twice, so the volumes that one made can be told for ever.
+/// Id of a snapshot barrier. Ids are never reused, so they permanently identify the volumes that one barrier created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct CutId(pub u64);
 
@@ -23,23 +22,23 @@ impl fmt::Display for CutId {
     }
 }
 
-/// A tree whose volumes have, or once had, more than one layer. It is there as long as a volume of it is.
+/// A volume tree that has or once had more than one layer. It exists as long as any of its volumes does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeTree {
-    /// Its id.
+    /// The tree's id.
     pub id: VtreeId,
-    /// Where all its volumes are.
+    /// The pool that holds all volumes of the tree.
     pub pool: PoolId,
-    /// The command that changed it last: of two reports of a tree the newer one counts (L13).
+    /// Revision of the last change. Of two reports of a tree, the newer one wins (L13).
     pub changed: Revision,
-    /// What is seen of what.
+    /// The layers and their parent relationships.
     pub layers: Tree,
-    /// Volumes that are leaving it: one move at a time.
+    /// The migration out of this tree, if any. Only one runs at a time.
     pub moving: Option<Move>,
 }
 
 impl VolumeTree {
-    /// As it is stored, and as the map tells it.
+    /// Encodes the tree for storage and for the cluster map.
     pub fn to_message(&self) -> pb::Tree {
         pb::Tree {
             moving: self.moving.as_ref().map(Into::into),
@@ -48,36 +47,37 @@ impl VolumeTree {
     }
 }
 
-/// What becomes of what the volumes of a cut had before it.
+/// What a snapshot barrier does with the layers that it closes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
-    /// Volumes that nobody can write.
+    /// Creates snapshots, which are read-only by default.
     Snapshots,
-    /// Volumes that can be written at once.
+    /// Creates clones, which are writable at once.
     Clones,
-    /// Snapshots that a policy takes, and lets go when there are newer ones.
+    /// Creates scheduled snapshots, which their policy deletes as newer ones are taken.
     Tick(Tick),
-    /// A safety snapshot, while the volume gets the content of another one. Nobody reads or writes it meanwhile (L15).
+    /// Rolls the volume back to a snapshot and keeps a safety snapshot. IO to the volume is paused meanwhile (L15).
     Restore {
-        /// Whose content it gets.
+        /// The snapshot to roll back to.
         snapshot: VolumeId,
     },
-    /// Nothing: the volume no longer sees what it had beyond its new end (S16).
+    /// Shrinks the volume, hiding all data beyond the new size (S16). Creates no volume.
     Shrink {
-        /// Its new size.
+        /// The new size.
         size: ByteCount,
-        /// Also if there is data beyond.
+        /// Shrink even if there is data beyond the new size.
         discard_data: bool,
     },
-    /// The layers that the next round of a move copies (L16).
+    /// Closes the layers that the next round of a migration copies (L16).
     Move {
-        /// The volumes switch after that round, and nobody reads or writes them until then (L15).
+        /// This is the final round. IO is paused until the volumes switch to the new tree (L15).
         last: bool,
     },
 }
 
 impl Purpose {
-    /// The byte from which on reads and writes wait during an attempt (L15); none: writes wait at the gates, briefly.
+    /// Returns the offset from which reads and writes are paused during an attempt (L15). `None` means that only writes
+    /// are paused, briefly.
     pub const fn holds_from(self) -> Option<u64> {
         match self {
             Self::Snapshots | Self::Clones | Self::Tick(_) | Self::Move { last: false } => None,
@@ -86,72 +86,73 @@ impl Purpose {
         }
     }
 
-    /// Whether what the cut closes becomes a volume. Otherwise it soon joins the next layer.
+    /// Returns whether the closed layer becomes a volume. Otherwise it is soon merged with the next layer.
     pub const fn makes_volumes(self) -> bool {
         !matches!(self, Self::Shrink { .. } | Self::Move { .. })
     }
 }
 
-/// Who asked for a cut, and how its snapshots are to be.
+/// The requester of a snapshot barrier and the options for its snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CutRequest {
-    /// The end of the cut becomes the kept outcome of this request (S17), so every leader answers a retry alike.
+    /// The request whose stored outcome becomes the barrier's result (S17), so that any leader answers a retry
+    /// identically.
     pub by: Option<(ClientId, ClientSequence)>,
-    /// The snapshots can be written.
+    /// The snapshots are writable.
     pub writable: bool,
-    /// The snapshots cannot be deleted for so long; 0: they can.
+    /// How long the snapshots are protected from deletion; 0 for no protection.
     pub protect_for_ms: u64,
 }
 
-/// Volumes on their way to new layers, all at one moment (L3).
+/// An open snapshot barrier: its volumes switch to new layers at a single point in time (L3).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cut {
-    /// Its id.
+    /// The barrier's id.
     pub id: CutId,
-    /// What it is for.
+    /// What the barrier is for.
     pub purpose: Purpose,
-    /// Who waits for it.
+    /// The requester and the snapshot options.
     pub request: CutRequest,
-    /// From 1.
+    /// The current attempt, counted from 1.
     pub attempt: u32,
-    /// The command that began the attempt: a server takes part once the map of then is in force there (L2).
+    /// Revision at which the attempt began. A server takes part once it has applied that map revision (L2).
     pub since: Revision,
-    /// Why the attempt cannot succeed any more (L4).
+    /// The reason why the attempt can no longer succeed (L4); `None` while it can.
     pub void: Option<String>,
     /// When the first attempt began.
     pub begun: LogTime,
-    /// In the order in which they were named.
+    /// The volumes, in request order.
     pub volumes: Vec<CutVolume>,
 }
 
-/// A volume of a cut. What it writes from this attempt on is its head.
+/// A volume in a snapshot barrier. Its new layer for this attempt is `Volume::head`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CutVolume {
-    /// Which.
+    /// The volume's id.
     pub volume: VolumeId,
-    /// What it wrote before this attempt, which closes it. The cut has this layer as a volume would: nothing joins it.
+    /// The previous head layer, which this attempt closes. The barrier pins it, so it is not merged.
     pub from: LayerId,
-    /// What the volume is called that is made of it; empty: none is made.
+    /// Name of the snapshot or clone to create; empty if none is created.
     pub name: String,
 }
 
-/// What the map says of a volume's cut.
+/// A volume's open snapshot barrier, as published in the cluster map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenCut {
-    /// Which.
+    /// The barrier's id.
     pub id: CutId,
-    /// At which attempt it is.
+    /// The current attempt.
     pub attempt: u32,
-    /// What the volume wrote before that: a server writes no lower layer from now on (L5).
+    /// The head layer before this attempt. Servers must not write any lower layer (L5).
     pub from: LayerId,
-    /// The attempt cannot succeed any more: a server writes the head without being told.
+    /// The attempt can no longer succeed. Servers switch to the new head layer without waiting for the leader.
     pub void: bool,
-    /// What it is for.
+    /// What the barrier is for.
     pub purpose: Purpose,
 }
 
 impl Cut {
-    /// What it closes of a volume.
+    /// Returns the layer of `volume` that this barrier closes, or `None` if the volume is not part of it.
     pub fn closes(&self, volume: VolumeId) -> Option<LayerId> {
         self.volumes.iter().find(|one| one.volume == volume).map(|one| one.from)
     }

@@ -1,17 +1,17 @@
-//! What happened to the cluster, for people: who did what when, and what broke.
+//! Audit events: who changed what and when, and what failed.
 
 use std::fmt;
 
 use pflex_proto::ids::{LogTime, Revision};
 
-/// How much an event matters to whoever is on call.
+/// The severity of an event.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Severity {
-    /// Somebody changed something, or something is well again.
+    /// A configuration change or a recovery.
     Info,
-    /// Something is lost and the cluster serves on.
+    /// Something failed, but the cluster keeps serving.
     Warning,
-    /// Data cannot be reached.
+    /// Data is unavailable.
     Critical,
 }
 
@@ -25,55 +25,55 @@ impl fmt::Display for Severity {
     }
 }
 
-/// One command that changed something: the audit of the log. There is at most one per revision.
+/// The audit record of a command that changed the state. There is at most one per revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// The command.
+    /// The command's revision.
     pub revision: Revision,
-    /// Its log time: what orders and ages events.
+    /// The command's log time, by which events are ordered and aged.
     pub at: LogTime,
-    /// The proposer's wall clock; for people.
+    /// The proposer's wall clock time, for display.
     pub at_wall_ms: u64,
-    /// How much it matters.
+    /// The severity.
     pub severity: Severity,
-    /// What kind of thing happened, as `noun.verb`: stable, for filters and alerts.
+    /// The event type, as `noun.verb`. Stable, for filters and alerts.
     pub kind: String,
-    /// What it happened to, as `noun name`.
+    /// The affected object, as `noun name`.
     pub object: String,
-    /// One sentence.
+    /// A one-sentence description.
     pub what: String,
-    /// Who did it.
+    /// The user or component that caused the event.
     pub who: String,
-    /// What it did to each object, of a command about several; else nothing.
+    /// Per-object details if the command affected several objects; otherwise empty.
     pub parts: Vec<EventPart>,
 }
 
-/// What a command about several objects did to one of them.
+/// The part of a multi-object event that concerns one object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EventPart {
-    /// As of an event.
+    /// The event type, as `noun.verb`.
     pub kind: String,
-    /// As of an event.
+    /// The affected object, as `noun name`.
     pub object: String,
-    /// As of an event.
+    /// A one-sentence description.
     pub what: String,
 }
 
-/// What an event says of one object.
+/// A view of an event, restricted to one object.
 #[derive(Clone, Copy, Debug)]
 pub struct Told<'a> {
-    /// The command.
+    /// The command's revision.
     pub revision: Revision,
-    /// As of an event.
+    /// The event type, as `noun.verb`.
     pub kind: &'a str,
-    /// One sentence.
+    /// A one-sentence description.
     pub what: &'a str,
-    /// Who did it.
+    /// The user or component that caused the event.
     pub who: &'a str,
 }
 
 impl Event {
-    /// What it says of this object, if anything.
+    /// Returns the part of this event that concerns `object`, if any.
     pub fn told_of(&self, object: &str) -> Option<Told<'_>> {
         let (kind, what) = if self.object == object {
             (&self.kind, &self.what)

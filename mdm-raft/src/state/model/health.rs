@@ -1,4 +1,4 @@
-//! How components are, and how often they were not well lately.
+//! Component health and recent failure counts.
 
 use std::fmt;
 
@@ -6,23 +6,23 @@ use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 
 use super::Component;
 
-/// Losses remembered of one thing: counters end here.
+/// Maximum number of failures remembered per component or device. The counters saturate here.
 pub const MAX_LOSSES_KEPT: usize = 128;
 /// The windows of the counters: a minute, an hour, a day.
 pub const LOSS_WINDOWS_MS: [u64; 3] = [60_000, 3_600_000, 86_400_000];
-/// So many losses within an hour are bad luck, and cost no waiting.
+/// Number of failures per hour that cause no readmission delay.
 const FREE_LOSSES: u32 = 3;
-/// What the next one costs; each further one twice as much.
+/// Readmission delay for the first failure beyond `FREE_LOSSES`. Each further failure doubles it.
 const FIRST_WAIT_MS: u64 = 1_000;
 
-/// How a component is, as its heartbeats tell; only transitions are logged.
+/// A component's status according to its heartbeats. Only transitions are logged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Status {
-    /// Heard recently.
+    /// Heartbeats are arriving.
     Active,
-    /// Late.
+    /// A heartbeat is overdue.
     Stale,
-    /// Silent for long, or lost.
+    /// Heartbeats have timed out, or the component was declared down.
     Down,
 }
 
@@ -39,53 +39,53 @@ impl fmt::Display for Status {
 /// The last status transition of a component.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Health {
-    /// Whose.
+    /// The component.
     pub component: Component,
-    /// What it became.
+    /// The current status.
     pub status: Status,
-    /// When.
+    /// Log time of the transition.
     pub since: LogTime,
-    /// Why, for people.
+    /// Human-readable reason for the transition.
     pub why: String,
-    /// The command that said so. 0 in rows of before it was noted.
+    /// Revision of the transition; 0 in rows written before this field existed.
     pub revision: Revision,
-    /// When it stopped being ACTIVE.
+    /// Recent times at which the component stopped being ACTIVE.
     pub losses: Losses,
-    /// By how many milliseconds its wall clock is ahead of the leader's, below zero behind; none: by no more than is tolerated.
+    /// Wall clock skew relative to the leader, negative if behind; `None` if within tolerance.
     pub clock_ahead_ms: Option<i64>,
-    /// Of a client: the servers that it does not reach, as it says.
+    /// For a client: the servers that it reports as unreachable.
     pub unreached: Vec<Unreached>,
 }
 
-/// A server that a client does not reach.
+/// A server that a client cannot reach.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unreached {
-    /// Which.
+    /// The unreachable server.
     pub sds: SdsId,
-    /// When its IO began to wait there.
+    /// When the client's IO to this server began to stall.
     pub since: LogTime,
-    /// What its attempts end with.
+    /// The error that the client's attempts fail with.
     pub why: String,
-    /// Volumes whose IO waits there now; none once their groups are led by others.
+    /// Volumes with IO waiting for this server; empty once their primaries have moved elsewhere.
     pub volumes: Vec<VolumeId>,
 }
 
 impl Health {
-    /// Of a component of which nothing was ever said.
+    /// Returns the initial, ACTIVE record for a component without health history.
     pub fn well(component: Component, since: LogTime, revision: Revision) -> Self {
         let (status, why, losses) = (Status::Active, String::new(), Losses::default());
         Self { component, status, since, why, revision, losses, clock_ahead_ms: None, unreached: Vec::new() }
     }
 }
 
-/// How a clock is off that is so many milliseconds ahead of the leader's, or behind below zero.
+/// Describes a clock skew relative to the leader. A negative `ahead_ms` means that the clock is behind.
 pub fn clock_words(ahead_ms: i64) -> String {
     let (ms, side) = (ahead_ms.unsigned_abs(), if ahead_ms > 0 { "ahead of" } else { "behind" });
     let (s, tenths) = (ms / 1_000, ms % 1_000 / 100);
     format!("its clock is {s}.{tenths} s {side} the leader's; IO goes on, and times in its log are not to be compared")
 }
 
-/// When something was lost lately, in log time: what its oscillation counters and its way back follow from (S23).
+/// Log times of recent failures, from which the flap counters and the readmission delay are derived (S23).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Losses(Vec<LogTime>);
 
@@ -96,12 +96,12 @@ impl From<Vec<LogTime>> for Losses {
 }
 
 impl Losses {
-    /// The newest last.
+    /// Returns the failure times, oldest first.
     pub fn times(&self) -> &[LogTime] {
         &self.0
     }
 
-    /// It was lost now. What is older than the longest window, or too much, is forgotten.
+    /// Records a failure at `now`, and drops entries beyond the longest window or the size limit.
     pub fn note(&mut self, now: LogTime) {
         self.0.retain(|at| now.get().saturating_sub(at.get()) <= LOSS_WINDOWS_MS[2]);
         self.0.push(now);
@@ -109,14 +109,14 @@ impl Losses {
         self.0.drain(..over);
     }
 
-    /// How many in the minute, hour and day before `now`.
+    /// Returns the number of failures in the minute, hour and day before `now`.
     pub fn counts(&self, now: LogTime) -> [u32; 3] {
         LOSS_WINDOWS_MS
             .map(|window| self.0.iter().filter(|at| now.get().saturating_sub(at.get()) <= window).count() as u32)
     }
 
-    /// Until when it is kept out after its last loss: not at all for a few losses within an hour, then a second, doubled
-    /// with each further one, `most_ms` at most. It follows from the past alone, so every member agrees.
+    /// Returns the end of the readmission delay, or `None` if there is none. A few failures per hour are free; then the
+    /// delay starts at one second and doubles up to `most_ms`. It depends only on recorded times, so all MDMs agree.
     pub fn kept_out_until(&self, most_ms: u64) -> Option<LogTime> {
         let last = *self.0.last()?;
         let [_, within_an_hour, _] = self.counts(last);

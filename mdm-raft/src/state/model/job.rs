@@ -1,10 +1,10 @@
-//! Rebuilds as they are recorded: a pool has copies that are not in sync, and how far filling them is.
+//! Job records: the progress of rebuilds, drains and rebalances.
 
 use std::fmt;
 
 use pflex_proto::ids::{LogTime, PoolId, Revision};
 
-/// A rebuild, drain or rebalance; never given out twice.
+/// Id of a rebuild, drain or rebalance job. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct JobId(pub u64);
 
@@ -17,11 +17,11 @@ impl fmt::Display for JobId {
 /// What a job is for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum JobKind {
-    /// Copies that are missing are filled.
+    /// Resyncs missing replicas.
     Rebuild,
-    /// Copies leave devices that are being emptied.
+    /// Moves replicas off draining devices.
     Drain,
-    /// Copies go to devices that hold less than their share.
+    /// Moves replicas to devices that hold less than their share.
     Rebalance,
 }
 
@@ -40,14 +40,15 @@ impl fmt::Display for JobKind {
     }
 }
 
-/// How far it is.
+/// The state of a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum JobState {
-    /// No missing copy can be filled now: its device is out of service, or nobody serves its group. No copy moves.
+    /// No replica is being resynced or moved, for example because its device is down or its placement group (PG) has no
+    /// primary.
     Waiting,
-    /// At least one is being filled, or about to be.
+    /// At least one replica is being resynced, or is about to be.
     Running,
-    /// Every group of the pool is whole; everything has moved that was to.
+    /// Every PG of the pool is fully redundant, or all planned moves are complete.
     Done,
 }
 
@@ -64,57 +65,58 @@ impl fmt::Display for JobState {
 /// When something happened, and by which command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Moment {
-    /// The command.
+    /// The command's revision.
     pub revision: Revision,
-    /// Its log time.
+    /// The command's log time.
     pub at: LogTime,
-    /// The proposer's wall clock; for people.
+    /// The proposer's wall clock time, for display.
     pub wall_ms: u64,
 }
 
-/// Copies of a pool that are filled: missing ones, or such that move. Opened, followed and finished by `apply` alone, from the
-/// placement groups; only of a rebalance the planner says what it has not begun. A pool has at most one of each kind that is
-/// not done, and that is the newest of its kind.
+/// A rebuild, drain or rebalance of one pool. `apply` opens, updates and finishes jobs from the state of the PGs; only
+/// a rebalance also gets its number of pending moves from the planner. A pool has at most one unfinished job of each
+/// kind, and that job is the newest of its kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Job {
-    /// Where.
+    /// The job's pool.
     pub pool: PoolId,
-    /// Which.
+    /// The job's id.
     pub id: JobId,
-    /// What for.
+    /// The job's kind.
     pub kind: JobKind,
-    /// How far.
+    /// The current state.
     pub state: JobState,
-    /// Groups that lack a copy now, or have one that is to move.
+    /// Number of PGs that lack a replica or have one that must move.
     pub groups_left: u32,
-    /// Of a rebalance: groups whose copies have not begun to move.
+    /// For a rebalance: number of PGs whose moves have not started.
     pub planned: u32,
-    /// Groups that became whole, or whose copies have moved, since it was opened; never less.
+    /// Number of PGs completed since the job was opened. Never decreases.
     pub groups_done: u64,
-    /// When a group first lacked a copy, or one was first to move.
+    /// When the job was opened.
     pub opened: Moment,
-    /// When nothing was left to do.
+    /// When the job finished; `None` until then.
     pub finished: Option<Moment>,
-    /// When `state` began, and how many groups were done then.
+    /// When the current `state` began.
     pub since: LogTime,
-    /// See `since`.
+    /// The value of `groups_done` at `since`.
     pub done_before: u64,
-    /// What happened when it was opened, for people.
+    /// Human-readable reason for the job.
     pub why: String,
 }
 
 impl Job {
-    /// Whether it changes no more.
+    /// Returns whether the job is done and so will not change again.
     pub const fn is_finished(&self) -> bool {
         matches!(self.state, JobState::Done)
     }
 
-    /// How long it takes or took, in log time.
+    /// Returns the job's duration so far, or its total duration, in log time.
     pub fn duration_ms(&self, now: LogTime) -> u64 {
         self.finished.map_or(now, |finished| finished.at).get().saturating_sub(self.opened.at.get())
     }
 
-    /// When it will be done, going by the groups that became whole while it ran. None while that says nothing.
+    /// Estimates the remaining time from the PGs completed since `since`. Returns `None` if none was, or the job is not
+    /// running.
     pub fn eta_ms(&self, now: LogTime) -> Option<u64> {
         let done = self.groups_done.checked_sub(self.done_before).filter(|done| *done > 0)?;
         let took = now.get().saturating_sub(self.since.get());

@@ -1,13 +1,13 @@
-//! What devices knew of a tree before a restore (L13).
+//! Volume trees that devices report after a restore (L13).
 
 use super::{Volume, VolumeTree};
 
-/// The newest that was reported. A device has a tree on disk before it acts in it, so whoever has merged layers, or
-/// written new ones, knows of them.
+/// The newest reported version of a volume tree. A device persists a tree before acting on it, so any device that
+/// merged or wrote layers knows about them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KnownTree {
-    /// As of the command that changed it last.
+    /// The tree as of its last change.
     pub tree: VolumeTree,
-    /// All volumes that it had then.
+    /// All volumes of the tree at that revision.
     pub volumes: Vec<Volume>,
 }

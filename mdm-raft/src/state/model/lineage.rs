@@ -1,57 +1,58 @@
-//! What the log can say of the past: who led when, and what became of volumes that are gone.
+//! The history of the Raft log: which leadership wrote which revisions, and which missing volumes were really deleted.
 //!
-//! Files of before do not know that they are old (a host's snapshot, a restored disk). Storage servers and clients do: they
-//! name the newest point of the history that they followed, and MDMs whose own history lacks it are refused, and refuse (S18).
-//! And what they hold is removed because a command deleted it, never because the cluster does not know it.
+//! An MDM cannot tell that its own files were rolled back, for example by a host snapshot or a restored disk. Servers
+//! and clients can: they send the newest log position that they followed, and they and an MDM whose history lacks it
+//! reject each other (S18). Servers remove data only because a command deleted it, never because the cluster does not
+//! know it.
 
 use pflex_proto::{
     followed::{Followed, LeadershipMark},
     ids::{ClusterGeneration, Revision, VolumeId},
 };
 
-/// From which revision on a leadership made the log.
+/// A Raft leadership and the revision at which it began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Leadership {
-    /// Its first revision.
+    /// The first revision of this leadership.
     pub from: Revision,
-    /// Random; of two histories that began with the same files each has its own.
+    /// A random value that distinguishes two histories that diverged from the same files.
     pub mark: LeadershipMark,
 }
 
-/// See the module.
+/// The recent leaderships of the log, and the volume ids whose fate is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lineage {
-    /// The newest, oldest first.
+    /// The most recent leaderships, oldest first.
     pub leaderships: Vec<Leadership>,
-    /// Volume ids, from one to another, that are neither alive nor were deleted by a command that this log knows: gone before
-    /// deletions were accounted for, or made after the backup that the cluster was restored from. In order, and apart. They are
-    /// noted at such a turn, and later only become fewer, so there are never more than volumes were alive then, and one for each
+    /// Sorted, disjoint, inclusive ranges of volume ids that neither exist nor were deleted by a command in this log.
+    /// They were deleted before deletions were tracked, or created after the backup that the cluster was restored from.
+    /// Ranges are added only at those two points, so there is at most one per volume that existed then, plus one per
     /// restore.
     pub unaccounted: Vec<(VolumeId, VolumeId)>,
 }
 
-/// What a history has to say of a point that somebody followed.
+/// The result of comparing a caller's log position with this history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It has that point, or is too young or too short-lived to tell.
+    /// The history contains the position, or does not reach back far enough to tell.
     Has,
-    /// It has not come that far.
+    /// The history has not reached that revision.
     Behind,
-    /// It has that revision, made by another leadership: the two histories parted before.
+    /// Another leadership wrote that revision: the histories have diverged.
     Parted,
 }
 
 impl Lineage {
-    /// The leadership that a revision belongs to.
+    /// Returns the mark of the leadership that wrote `revision`, or `None` if it is not recorded.
     pub fn leadership_at(&self, revision: Revision) -> Option<LeadershipMark> {
         let after = self.leaderships.partition_point(|leadership| leadership.from <= revision);
         Some(self.leaderships[after.checked_sub(1)?].mark)
     }
 
-    /// Whether a history of this `generation`, which is at revision `at`, has the point.
+    /// Compares `point` with this history, which has the given `generation` and is at revision `at`.
     pub fn judge(&self, generation: ClusterGeneration, at: Revision, point: &Followed) -> Verdict {
         if point.generation != generation {
-            // Generations are compared for themselves (S19).
+            // Generations are checked separately (S19).
             return Verdict::Has;
         }
         if point.revision > at {

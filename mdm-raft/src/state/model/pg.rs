@@ -4,45 +4,49 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::{DeviceId, Epoch, Member, PgId, Revision, VolatilityId};
 
-/// Who may serve a group. Changes only by compare-and-set on the epoch.
+/// The configuration of a placement group (PG): its primary and in-sync set. Changes only by compare-and-set on the
+/// epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServingSet {
     /// Grows by one with every change.
     pub epoch: Epoch,
-    /// Serves IO; none when no in-sync copy is alive, and then nobody may.
+    /// The replica that serves IO; `None` while the PG is unavailable.
     pub primary: Option<DeviceId>,
-    /// Every copy that has all acknowledged writes, by incarnation (S2). Never empty.
+    /// The replicas that have all acknowledged writes, by incarnation (S2). Never empty.
     pub in_sync: Vec<Member>,
-    /// Changes when an epoch opens with no member that kept its memory (S14).
+    /// Changes when an epoch opens in which no member kept its unflushed writes (S14).
     pub volatility: VolatilityId,
 }
 
 impl ServingSet {
-    /// The membership of a device.
+    /// Returns the in-sync member on `device`, if any.
     pub fn member(&self, device: DeviceId) -> Option<&Member> {
         self.in_sync.iter().find(|member| member.device == device)
     }
 }
 
-/// A placement group. Joiners are not stored: one is a replica whose device is alive but not in sync.
+/// A placement group. Resyncing replicas are not stored explicitly: they are the replicas that are alive but not in
+/// sync.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pg {
-    /// Which one.
+    /// The PG's id.
     pub id: PgId,
-    /// Where its copies belong; one more than copies while one of them moves.
+    /// The devices assigned to hold replicas, with one extra during a move.
     pub replicas: Vec<DeviceId>,
-    /// Who may serve it now.
+    /// The current configuration.
     pub config: ServingSet,
-    /// The command that opened this configuration: its event says why. 0 in rows of before events were kept.
+    /// Revision that opened this configuration; its audit event gives the reason. 0 in rows written before events
+    /// existed.
     pub since: Revision,
     /// This configuration is a forced promotion (S12).
     pub forced: bool,
-    /// Its copy moves to the last of the replicas, and leaves when that is in sync (`state::moving`).
+    /// The source of a replica move. It leaves once the target, the last of `replicas`, is in sync (`state::moving`).
     pub leaving: Option<DeviceId>,
-    /// Who has every acknowledged write until this configuration is activated: the in-sync copies and others. Empty: it is
-    /// activated, or need not be (`state::activation`).
+    /// The replicas that have every acknowledged write until this configuration is activated; a superset of the in-sync
+    /// set. Empty if the configuration is activated or needs no activation (`state::activation`).
     pub holders: Vec<Member>,
-    /// Copies of a writeback pool, in sync or holders, that restarted while another one may have kept its memory: none of
-    /// these serves before that is known (S2, S14). While there is a primary only holders that are not in sync.
+    /// In a writeback pool: in-sync replicas or holders that restarted and lost their unflushed writes. They do not
+    /// serve while another replica may still have those writes (S2, S14). While there is a primary, this contains only
+    /// out-of-sync holders.
     pub forgot: BTreeSet<DeviceId>,
 }

@@ -18,7 +18,7 @@ pub struct Entity {
 pub struct Properties {
     /// The object.
     pub of: Entity,
-    /// No value is empty.
+    /// User-defined labels. Values are never empty.
     pub labels: BTreeMap<String, String>,
     /// The volume can be mapped read-only and in no other way.
     pub read_only: bool,

@@ -1,48 +1,48 @@
-//! What was known of placement groups before the cluster was restored from a backup (S19).
+//! Placement group (PG) configurations from before a restore from backup (S19).
 
 use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ClusterGeneration, DeviceId, Epoch, Member, PgId, VolatilityId};
 
-/// A configuration as the backup has it, or as a device knew it last.
+/// A PG configuration from the backup, or the last one that a device knew.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KnownConfig {
-    /// The generation of the cluster that made it.
+    /// The cluster generation in which the configuration was made.
     pub generation: ClusterGeneration,
-    /// Its epoch there.
+    /// The epoch within that generation.
     pub epoch: Epoch,
-    /// Who could serve.
+    /// The primary, if any.
     pub primary: Option<DeviceId>,
-    /// Who held every acknowledged write.
+    /// The replicas that had every acknowledged write.
     pub in_sync: Vec<Member>,
-    /// Where copies belonged.
+    /// The devices assigned to hold replicas.
     pub replicas: Vec<DeviceId>,
-    /// Travels with acknowledgements (S14).
+    /// The volatility id sent with write acknowledgements (S14).
     pub volatility: VolatilityId,
-    /// The device that reports it was the primary and may have answered IO in it. Kept for people: what decides is that
-    /// a device makes a configuration durable before it acts in it.
+    /// The reporting device was the primary and may have served IO in this configuration. Informational only: recovery
+    /// relies on devices persisting a configuration before they act on it.
     pub served: bool,
 }
 
 impl KnownConfig {
-    /// Which of two is newer: a restore begins another count of epochs.
+    /// Returns the sort key for recency. The generation comes first because a restore starts a new epoch sequence.
     pub const fn order(&self) -> (ClusterGeneration, Epoch) {
         (self.generation, self.epoch)
     }
 
-    /// Whether it names a copy on the device.
+    /// Returns whether `device` is in the in-sync set.
     pub fn names(&self, device: DeviceId) -> bool {
         self.in_sync.iter().any(|member| member.device == device)
     }
 }
 
-/// All that is known of one group.
+/// All known configurations of one PG.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupReports {
-    /// Which group; the restored state may not know it.
+    /// The PG, which the restored state may not contain.
     pub pg: PgId,
-    /// As the backup has it. After the recovery: what was chosen, kept as long as a copy is waited for.
+    /// The configuration from the backup. After the recovery: the chosen one, kept while the PG waits for a replica.
     pub base: Option<KnownConfig>,
-    /// What each device said that holds a copy, or held one.
+    /// The report of each device that holds or held a replica.
     pub by: BTreeMap<DeviceId, KnownConfig>,
 }

@@ -1,5 +1,5 @@
-//! Bounded samples: how regularly components reported, and sums over the cluster. The rest of what they report stays in the
-//! leader's memory.
+//! Bounded history of heartbeat statistics and cluster-wide metrics. All other reported data stays in the leader's
+//! memory.
 
 use std::collections::BTreeMap;
 
@@ -7,41 +7,41 @@ use pflex_proto::ids::{LogTime, Revision};
 
 use super::Component;
 
-/// How one component reported between two samples.
+/// Heartbeat statistics of one component between two samples.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Heartbeats {
-    /// Whose.
+    /// The component.
     pub component: Component,
-    /// How many reports.
+    /// Number of health reports received.
     pub reports: u32,
-    /// The longest time between two of them.
+    /// The longest interval between two reports.
     pub longest_gap_ms: u64,
-    /// Since the last one.
+    /// Time since the last report.
     pub silent_ms: u64,
 }
 
 /// One sample of all components.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HeartbeatLog {
-    /// The command.
+    /// Revision of the command that recorded the sample.
     pub revision: Revision,
-    /// Its log time.
+    /// Log time of the sample.
     pub at: LogTime,
-    /// The leader's wall clock; for people.
+    /// The leader's wall clock time, for display.
     pub at_wall_ms: u64,
-    /// One entry a component.
+    /// One entry per component.
     pub samples: Vec<Heartbeats>,
 }
 
-/// One sample of the cluster's sums, taken by the same command.
+/// One sample of cluster-wide metrics, recorded by the same command as a [`HeartbeatLog`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterMetrics {
-    /// The command.
+    /// Revision of the command that recorded the sample.
     pub revision: Revision,
-    /// Its log time.
+    /// Log time of the sample.
     pub at: LogTime,
-    /// The leader's wall clock; for people.
+    /// The leader's wall clock time, for display.
     pub at_wall_ms: u64,
-    /// By name; whole numbers, so that equal means equal.
+    /// Values by metric name. They are integers so that states compare exactly.
     pub values: BTreeMap<String, u64>,
 }

@@ -1,19 +1,19 @@
-//! Scrubs of pools, and what devices say of faults of their disks.
+//! Pool scrubs and disk fault counters.
 
 use pflex_proto::ids::{Incarnation, LogTime};
 
 use super::Moment;
 
-/// The last scrub of a pool: every chunk read on every copy, and the copies compared.
+/// The latest scrub of a pool. A scrub reads every chunk on every replica and compares the replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolScrub {
-    /// Its number; rises.
+    /// The scrub's sequence number.
     pub pass: u64,
-    /// When it was ordered.
+    /// When the scrub was requested.
     pub started: Moment,
-    /// When every device had done its part; none while it runs.
+    /// When the last device finished; `None` while the scrub runs.
     pub ended: Option<Moment>,
-    /// What it found; nothing while it runs.
+    /// The results; all zero while the scrub runs.
     pub found: ScrubFound,
 }
 
@@ -22,40 +22,40 @@ pub struct PoolScrub {
 pub struct ScrubFound {
     /// Chunks that were compared.
     pub chunks: u64,
-    /// Blocks that some copy could not read.
+    /// Blocks that some replica could not read.
     pub bad_blocks: u64,
-    /// Sound copies that differed (I4).
+    /// Replicas that differed although their checksums were valid (I4).
     pub mismatches: u64,
-    /// Chunks of which something cannot be read on any copy.
+    /// Chunks with data that no replica can read.
     pub unreadable_chunks: u64,
 }
 
 impl PoolScrub {
-    /// Whether it is under way.
+    /// Returns whether the scrub is in progress.
     pub const fn runs(&self) -> bool {
         self.ended.is_none()
     }
 }
 
-/// Faults that one life of a device has counted, as far as they were noted.
+/// The recorded fault counters of one device incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeviceFaults {
-    /// Which life.
+    /// The incarnation that counted these faults.
     pub incarnation: Incarnation,
-    /// Blocks that could not be read and came back from another copy.
+    /// Unreadable blocks that were repaired from another replica.
     pub repaired_blocks: u64,
-    /// Blocks that could be read on no copy, each time one was asked for.
+    /// Reads of blocks that no replica could read.
     pub unreadable_blocks: u64,
-    /// Blocks that its scrubs found unreadable on whichever copy.
+    /// Blocks that this device's scrubs found unreadable on any replica.
     pub scrub_bad_blocks: u64,
-    /// Sound copies that its scrubs found to differ (I4).
+    /// Replicas that this device's scrubs found to differ despite valid checksums (I4).
     pub scrub_mismatches: u64,
-    /// When this was noted.
+    /// When these counters were recorded.
     pub noted: LogTime,
 }
 
 impl DeviceFaults {
-    /// What this life has counted since `before`; all of it if that was another life.
+    /// Returns the increase since `before`, or the full counts if `before` is from another incarnation.
     #[must_use]
     pub fn since(&self, before: Option<&Self>) -> Self {
         let none = Self::default();
@@ -69,17 +69,17 @@ impl DeviceFaults {
         }
     }
 
-    /// Whether anything was counted.
+    /// Returns whether any counter is non-zero.
     pub const fn any(&self) -> bool {
         self.repaired_blocks + self.unreadable_blocks + self.scrub_bad_blocks + self.scrub_mismatches > 0
     }
 
-    /// Data is lost, or a rule of the system was broken.
+    /// Returns whether data was lost or replicas diverged.
     pub const fn is_critical(&self) -> bool {
         self.unreadable_blocks + self.scrub_mismatches > 0
     }
 
-    /// For people, as the end of a sentence about the device.
+    /// Describes the faults, as the end of a sentence about the device.
     pub fn words(&self) -> String {
         let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
         let said = [

@@ -9,17 +9,17 @@ use crate::command::Outcome;
 /// A client's session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Session {
-    /// Its id.
+    /// The session's id.
     pub client: ClientId,
-    /// Who opened it, for people.
+    /// The client's name, for display.
     pub name: String,
-    /// Log time of its last command.
+    /// Log time of the session's last command.
     pub last_seen: LogTime,
-    /// Outcomes of sequences below are gone.
+    /// Outcomes of lower sequence numbers have been dropped.
     pub low_water: ClientSequence,
-    /// How much of [`KeptOutcome::weight`] is kept.
+    /// Total [`KeptOutcome::weight`] of the stored outcomes.
     pub kept: u32,
-    /// Who opened it, and alone may use it; none: nobody had to log in.
+    /// The user who opened the session and alone may use it; `None` if the caller was not logged in.
     pub user: Option<UserId>,
 }
 
@@ -32,12 +32,12 @@ pub struct KeptOutcome {
     pub sequence: ClientSequence,
     /// CRC32C of the command's body: a reused number with another body is the client's mistake, not a retry.
     pub fingerprint: u32,
-    /// What it answered.
+    /// The outcome returned to every retry.
     pub outcome: Outcome,
 }
 
 impl KeptOutcome {
-    /// What it counts against the limit of its session: one, and one more for each whole 4 KiB.
+    /// Returns this outcome's cost against the session limit: one, plus one for each full 4 KiB.
     pub fn weight(&self) -> u32 {
         1 + u32::try_from(self.outcome.encoded_len() >> 12).unwrap_or(u32::MAX - 1)
     }

@@ -1,4 +1,4 @@
-//! The record of every issued IO token. What travels is signed from this record, outside the state machine.
+//! Records of issued IO tokens. The token that clients receive is signed from its record, outside the state machine.
 
 use pflex_proto::{
     ids::{ByteCount, ByteOffset, KeyId, LogTime, ProcessId, SdcId, TokenId, VolumeEpoch, VolumeId},
@@ -12,20 +12,20 @@ use super::{Access, TokenMode};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Link(pub [u8; 32]);
 
-/// Where the chain begins (the link of the last record dropped) and ends.
+/// The two ends of the token hash chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TokenChain {
-    /// Before the oldest record.
+    /// The link before the oldest record, which is that of the last record dropped.
     pub anchor: Link,
-    /// Of the newest record.
+    /// The link of the newest record.
     pub head: Link,
 }
 
 impl TokenChain {
-    /// Whether records, oldest first, form this chain; the id of the first that does not, or of the last when the end differs.
+    /// Verifies that `records`, oldest first, form this chain.
     ///
     /// # Errors
-    /// That id.
+    /// The id of the first record with a wrong link, or the id after the last record if the chain ends elsewhere.
     pub fn verify<'a>(&self, records: impl IntoIterator<Item = &'a IoToken>) -> Result<(), TokenId> {
         let (mut link, mut last) = (self.anchor, TokenId::default());
         for token in records {
@@ -39,7 +39,7 @@ impl TokenChain {
     }
 }
 
-/// What SDSs reported about a token.
+/// The usage of a token, as reported by SDSs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TokenUse {
     /// Reads served.
@@ -55,40 +55,40 @@ pub struct TokenUse {
 /// An issued token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IoToken {
-    /// Its id; ids grow with time.
+    /// The token's id. Ids increase over time.
     pub id: TokenId,
-    /// The secret that signs it.
+    /// The secret that signs the token.
     pub key: KeyId,
-    /// For whom.
+    /// The client that the token was issued to.
     pub sdc: SdcId,
-    /// For which process of it (S9).
+    /// The client process that the token was issued to (S9).
     pub process: ProcessId,
-    /// For what.
+    /// The volume that the token grants access to.
     pub volume: VolumeId,
-    /// What it allows.
+    /// The access mode.
     pub access: Access,
-    /// The first byte it covers.
+    /// Start of the covered byte range.
     pub from: ByteOffset,
-    /// The first byte beyond what it covers.
+    /// End of the covered byte range, exclusive.
     pub to: ByteOffset,
-    /// Void once the volume's is higher.
+    /// The volume's epoch at issue. The token is revoked once the volume's epoch is higher.
     pub volume_epoch: VolumeEpoch,
-    /// When it was issued.
+    /// Issue time.
     pub issued: LogTime,
-    /// When it ends.
+    /// Expiry time.
     pub expires: LogTime,
-    /// How often it may be used.
+    /// Whether the token is valid for any IO or for one.
     pub mode: TokenMode,
-    /// The one operation that it is for (S21).
+    /// For a per-io token: the operation and device that it is bound to (S21).
     pub plan: Option<Plan>,
-    /// How it was used; outside the chain, since it grows.
+    /// Usage counters. They are not hashed into the chain, because they change.
     pub used: TokenUse,
     /// Chains this record to the one before.
     pub link: Link,
 }
 
 impl IoToken {
-    /// The link this record must have after `before`: SHA-256 over that link and every fact of the record.
+    /// Computes this record's link: SHA-256 over the previous link and all immutable fields.
     pub fn link_after(&self, before: Link) -> Link {
         let mut context = digest::Context::new(&digest::SHA256);
         context.update(&before.0);
@@ -111,7 +111,7 @@ impl IoToken {
             let plan = [plan.device.get().into(), plan.incarnation.get(), plan.operation.get()];
             plan.into_iter().for_each(|fact| context.update(&fact.to_le_bytes()));
         }
-        // Chains that were begun before there were ranges hold: their tokens are from 0.
+        // Hash `from` only when it matters, so that chains from before tokens had ranges still verify.
         if self.plan.is_some() || self.from != ByteOffset(0) {
             context.update(&self.from.0.to_le_bytes());
         }

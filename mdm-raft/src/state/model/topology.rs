@@ -13,79 +13,80 @@ use pflex_proto::{
 use super::{Component, DeviceFaults, Losses, Moment, PoolScrub};
 use crate::placement::FaultDomain;
 
-/// A protection domain: SDSs and pools that have nothing to do with those of another.
+/// A protection domain: a set of SDSs and pools that shares nothing with other domains.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Domain {
-    /// Its id.
+    /// The domain's id.
     pub id: DomainId,
-    /// Unique.
+    /// The unique name.
     pub name: String,
 }
 
-/// SDSs that fail together. Made by its own command or by the first SDS that names it; stays until it is deleted.
+/// SDSs that fail together. Created explicitly or by the first SDS that names it, and kept until it is deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FaultSet {
-    /// Its id.
+    /// The fault set's id.
     pub id: FaultSetId,
-    /// Where it is.
+    /// The protection domain.
     pub domain: DomainId,
-    /// Unique in the cluster.
+    /// The name, unique in the cluster.
     pub name: String,
 }
 
 /// When a write is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WritePolicy {
-    /// When every in-sync copy has it durable.
+    /// When the write is durable on every in-sync replica.
     Sync,
-    /// When every in-sync copy has it in memory.
+    /// When every in-sync replica has the write in memory.
     Writeback,
 }
 
 /// A storage pool.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pool {
-    /// Its id.
+    /// The pool's id.
     pub id: PoolId,
-    /// Where it is.
+    /// The protection domain.
     pub domain: DomainId,
-    /// Unique in the cluster: volumes name only the pool.
+    /// The name, unique in the cluster because volumes name only their pool.
     pub name: String,
-    /// Copies of every chunk.
+    /// Number of replicas of each chunk.
     pub copies: u32,
-    /// Placement groups; a power of two, which may only double (S25).
+    /// Number of placement groups (PGs): a power of two that can only double (S25).
     pub pg_count: u32,
-    /// As many as it was made with. A store that never heard of doubling is sorted into these.
+    /// The PG count at creation, which a store without PG split support uses.
     pub first_pg_count: u32,
     /// When a write is acknowledged.
     pub write_policy: WritePolicy,
-    /// Has had a volume. Until then its groups hold nothing and are placed anew when a device comes.
+    /// The pool has had a volume. Until then its PGs are empty and are placed again whenever a device is added.
     pub used: bool,
-    /// Groups of which an operator is promoting a copy by force: nobody gets a token for the pool meanwhile (S12).
+    /// PGs with a pending forced promotion. No tokens are issued for the pool meanwhile (S12).
     pub frozen: BTreeMap<PgIndex, Freeze>,
-    /// How fast its copies are filled.
+    /// Resync rate limits and spare space.
     pub rebuild: RebuildPolicy,
-    /// The last scrub; none before the first.
+    /// The latest scrub, if any.
     pub scrub: Option<PoolScrub>,
-    /// An operator ended its rebalance: none begins by itself until he asks for one, or a device comes.
+    /// An operator cancelled the rebalance. None starts automatically until one is requested or a device is added.
     pub left_alone: bool,
-    /// That it fills up, as was last said; none while it has room.
+    /// The latest capacity warning; `None` while the pool has enough free space.
     pub filling: Option<Filling>,
-    /// Why copies that it lacks cannot be filled, as was last said; none while they can.
+    /// The last reported reason why missing replicas cannot be rebuilt; `None` while they can.
     pub no_place: Option<NoPlace>,
 }
 
-/// What a pool would need to fill the copies that it lacks. Nothing is decided by it; people are told.
+/// What a pool lacks to rebuild its missing replicas. Informational only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NoPlace {
     /// Another fault domain with a device in service.
     Domain = 1,
-    /// Room on a device that may have them.
+    /// Free space on an eligible device.
     Room = 2,
 }
 
 impl NoPlace {
-    /// As rows and commands have it; none for a pool that can fill its copies, or of a later version.
+    /// Decodes the number used in rows and commands. Returns `None` if nothing is lacking or the value is from a later
+    /// version.
     pub const fn of(number: u32) -> Option<Self> {
         match number {
             1 => Some(Self::Domain),
@@ -95,32 +96,32 @@ impl NoPlace {
     }
 }
 
-/// That a pool fills up.
+/// A capacity warning for a pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Filling {
-    /// How far it has come.
+    /// The warning level.
     pub stage: Fullness,
-    /// How full the device is that is full first.
+    /// Utilisation of the device that will fill up first.
     pub percent: u32,
-    /// That device.
+    /// The device that will fill up first.
     pub device: DeviceId,
-    /// What could still be written to new places by then.
+    /// Bytes of new data that can be written before that device is full.
     pub writable: ByteCount,
 }
 
-/// How far a pool is filled. Nothing is decided by it; people are told.
+/// A pool's capacity warning level. Informational only.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Fullness {
-    /// Time to think of more devices.
+    /// More devices should be planned.
     Filling = 1,
-    /// Time to add some.
+    /// More devices should be added.
     NearlyFull = 2,
-    /// Writes to new places fail on one of its devices at least.
+    /// Writes that need new space fail on at least one device.
     Full = 3,
 }
 
 impl Fullness {
-    /// As the state of a pool; one that merely fills is well.
+    /// Returns the pool state shown to users. `Filling` is still shown as "ok".
     pub const fn word(self) -> &'static str {
         match self {
             Self::Filling => "ok",
@@ -129,7 +130,8 @@ impl Fullness {
         }
     }
 
-    /// As rows and commands have it; none for a pool with room, or of a later version.
+    /// Decodes the number used in rows and commands. Returns `None` if there is no warning or the value is from a later
+    /// version.
     pub const fn of(stage: u32) -> Option<Self> {
         match stage {
             1 => Some(Self::Filling),
@@ -141,18 +143,19 @@ impl Fullness {
 }
 
 impl Pool {
-    /// Whether its groups have doubled since it was made (S25): who does not follow that looks for chunks in wrong ones.
+    /// Returns whether the pool's PGs have been split (S25). A process without split support would then use the wrong
+    /// PGs.
     pub const fn has_doubled(&self) -> bool {
         self.pg_count > self.first_pg_count
     }
 }
 
-/// A forced promotion on its way. Nobody becomes primary of its group until it is carried out or given up.
+/// A pending forced promotion. The PG stays without a primary until the promotion is committed or cancelled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Freeze {
-    /// Whose copy.
+    /// The device whose replica is to be promoted.
     pub device: DeviceId,
-    /// The command that froze the group.
+    /// Revision at which the PG was frozen.
     pub at: Revision,
 }
 
@@ -171,90 +174,92 @@ pub struct Addresses {
 /// The last start of a component's process.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Registration {
-    /// Which process.
+    /// The process's id.
     pub process: ProcessId,
-    /// Where it listens.
+    /// The addresses that the process listens on.
     pub addresses: Addresses,
-    /// Its binary's version.
+    /// The binary's version.
     pub version: String,
-    /// When, by the leader's wall clock; for people.
+    /// Registration time by the leader's wall clock, for display.
     pub at_wall_ms: u64,
-    /// How many starts so far.
+    /// Number of process starts so far.
     pub count: u64,
-    /// The machine it was on.
+    /// The host name.
     pub host_name: String,
-    /// Its build knows what to do when the groups of a pool double (S25).
+    /// The build supports PG splits (S25).
     pub follows_doubling: bool,
-    /// Its build keeps the layers of volumes apart.
+    /// The build supports volume layers (snapshots).
     pub follows_layers: bool,
 }
 
 impl Registration {
-    /// Of before a restore: whoever it was registers again before anything else is heard from it (S19).
+    /// Returns whether a restore voided this registration. The process must register again before any other request
+    /// (S19).
     pub fn is_void(&self) -> bool {
         self.process == ProcessId::default()
     }
 
-    /// It runs, and would look for chunks in groups that they have left (S25).
+    /// Returns whether the process is registered and lacks PG split support (S25).
     pub fn ignores_doubling(&self) -> bool {
         !self.follows_doubling && !self.is_void()
     }
 
-    /// It runs, and would write snapshots over.
+    /// Returns whether the process is registered and lacks layer support, so that it would overwrite snapshots.
     pub fn ignores_layers(&self) -> bool {
         !self.follows_layers && !self.is_void()
     }
 }
 
-/// One remembered start of a component.
+/// One entry in a component's registration history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryRow {
-    /// Whose.
+    /// The component.
     pub component: Component,
-    /// The start.
+    /// The registration.
     pub registration: Registration,
 }
 
 /// A storage data server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sds {
-    /// Its id.
+    /// The server's id.
     pub id: SdsId,
-    /// Unique.
+    /// The unique name.
     pub name: String,
-    /// Where it is.
+    /// The protection domain.
     pub domain: DomainId,
-    /// What it fails with, if not alone.
+    /// The server's fault set, if any.
     pub fault_set: Option<FaultSetId>,
-    /// Its last start; none until it is seen.
+    /// The latest registration; `None` before the first.
     pub registration: Option<Registration>,
-    /// The liveness verdict on that process.
+    /// Whether failure detection considers the registered process alive.
     pub alive: bool,
-    /// What it was called when its process registered last, if it was renamed since: that process knows no other name,
-    /// so nobody else may have it.
+    /// The name under which the process last registered, if the SDS was renamed since. The process knows no other name,
+    /// so this one stays reserved.
     pub former_name: Option<String>,
-    /// It has not registered since the cluster was restored from a backup (S19).
+    /// The SDS has not registered since the cluster was restored from a backup (S19).
     pub awaited: bool,
-    /// Its registered process has ended, as the leader has seen (S8): nobody need wait for what it was granted.
+    /// The leader has proof that the registered process has ended (S8), so its leases need not be waited for.
     pub proven_dead: bool,
-    /// When it entered maintenance: an operator stops it for a while. None: it is not in maintenance.
+    /// When the SDS entered maintenance mode; `None` if it is not in maintenance.
     pub maintenance: Option<Moment>,
-    /// When a protected maintenance was asked for, until its end: before `maintenance` all copies move elsewhere.
+    /// When protected maintenance was requested; `None` once it has ended. All replicas move away before `maintenance`
+    /// is set.
     pub protected: Option<Moment>,
 }
 
 impl Sds {
-    /// What no two copies of a group may share.
+    /// Returns the fault domain, which no two replicas of a PG may share.
     pub fn fault_domain(&self) -> FaultDomain {
         self.fault_set.map_or(FaultDomain::Sds(self.id), FaultDomain::Set)
     }
 
-    /// Whether its copies are moved elsewhere, so that it may then be in maintenance.
+    /// Returns whether the SDS is being drained in preparation for protected maintenance.
     pub const fn is_preparing(&self) -> bool {
         self.protected.is_some() && self.maintenance.is_none()
     }
 
-    /// Whether `process` is the one that registered last.
+    /// Returns whether `process` is the most recently registered process.
     pub fn runs(&self, process: ProcessId) -> bool {
         self.registration.as_ref().is_some_and(|r| r.process == process)
     }
@@ -263,71 +268,72 @@ impl Sds {
 /// A device of an SDS.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Device {
-    /// Its id.
+    /// The device's id.
     pub id: DeviceId,
-    /// As formatted.
+    /// The UUID assigned when the device was formatted.
     pub uuid: DeviceUuid,
-    /// Whose it is.
+    /// The server that owns the device.
     pub sds: SdsId,
-    /// Where its capacity goes; none when its domain has no pool.
+    /// The pool that the device belongs to, if any.
     pub pool: Option<PoolId>,
-    /// The newest life that registered (S2).
+    /// The newest registered incarnation (S2).
     pub incarnation: Incarnation,
-    /// Of the data area.
+    /// Size of the data area.
     pub capacity: ByteCount,
-    /// On the SDS's machine, for people.
+    /// Path on the SDS's host, for display.
     pub path: String,
-    /// Open in the registered process, and neither it nor its SDS was found lost since.
+    /// The registered process has the device open, and neither it nor its SDS has been declared down since.
     pub alive: bool,
-    /// When it was lost by itself, its SDS staying.
+    /// Recent failures of this device while its SDS stayed up.
     pub losses: Losses,
-    /// It has not registered since the cluster was restored from a backup (S19).
+    /// The device has not registered since the cluster was restored from a backup (S19).
     pub awaited: bool,
-    /// The process that has reported all it knew from before the restore; until the device is registered.
+    /// The process that completed this device's recovery report. Cleared when the device registers.
     pub reported_by: Option<ProcessId>,
-    /// Since when it is out of service; none while it is in service.
+    /// When the device went out of service; `None` while it is in service.
     pub lost_at: Option<LogTime>,
-    /// How much slower its disk is than those of its peers, in words.
+    /// Describes how much slower the disk is than its peers; `None` if it is not slow.
     pub slow: Option<String>,
-    /// What was wrong with its disk, as last noted; none while nothing was.
+    /// The last recorded disk fault counters; `None` if there were no faults.
     pub faults: Option<DeviceFaults>,
-    /// When it began to be emptied: it gets no copies, and those it has move away. None: it is not.
+    /// When draining began; `None` if the device is not draining. A draining device receives no replicas, and its own
+    /// move away.
     pub draining: Option<Moment>,
-    /// It is emptied only for a protected maintenance of its SDS, and draining ends with that.
+    /// The drain is temporary and ends with the protected maintenance of the SDS.
     pub lent: bool,
-    /// Its copies left for a protected maintenance that is over. Its share comes back once it is in service, whatever
-    /// `rebalance.auto` is; until a rebalance has seen to that.
+    /// The device was drained for a protected maintenance that has ended. Once it is in service, a rebalance refills it
+    /// regardless of `rebalance.auto` and clears this flag.
     pub owed: bool,
-    /// Journal groups that were durable there, as sampled last: files with fewer are older (S26). 0: not known.
+    /// Number of durable journal groups at the last sample; 0 if unknown. Files with fewer have been rolled back (S26).
     pub journal_groups: u64,
-    /// It had no room for a copy that was to be filled there.
+    /// The backoff after the device had no space for a resync, if any.
     pub no_room: Option<NoRoom>,
-    /// Its SDS has it and does not use it as it is. None: it does, or has not said.
+    /// Why the SDS refuses to use the device; `None` if it has reported no refusal.
     pub refused: Option<DeviceRefusal>,
 }
 
-/// Why a device is out of service though its SDS runs, and what may become of it. Until it is in service again.
+/// Why a running SDS refuses to use a device, and what was decided about it. Kept until the device is back in service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceRefusal {
-    /// In the words of its SDS.
+    /// The reason given by the SDS.
     pub why: String,
-    /// It lacks what was acknowledged, and is sound otherwise: it could begin anew.
+    /// The device lacks acknowledged writes but is otherwise sound, so it can be reinitialised.
     pub incomplete: bool,
-    /// An operator has given up what it holds.
+    /// An operator agreed to discard the device's data.
     pub given_up: bool,
-    /// Its SDS was told that it may begin anew as an empty one.
+    /// The SDS was given permission to reinitialise the device.
     pub emptied: bool,
-    /// An operator goes on with its older files.
+    /// An operator chose to continue with the device's older files.
     pub as_it_is: bool,
 }
 
-/// A device that had no room for a copy is given none for a while, longer each time: what a move copied is dropped when it
-/// is called off, so a device that is nearly full would be chosen, filled and emptied for ever.
+/// Exponential backoff for a device that had no space for a replica. A cancelled move drops the data it copied, so
+/// without a backoff a nearly full device would be chosen, filled and emptied endlessly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NoRoom {
-    /// It is given no copies before.
+    /// The device receives no replicas before this time.
     pub until: LogTime,
-    /// How long that was.
+    /// Length of the current backoff.
     pub pause_ms: u64,
 }
 
@@ -335,7 +341,7 @@ impl NoRoom {
     const SHORTEST_MS: u64 = 10 * 60 * 1_000;
     const LONGEST_MS: u64 = 24 * 60 * 60 * 1_000;
 
-    /// It had none just now. One that was well for a day begins anew.
+    /// Returns the next backoff. It restarts at the minimum if the previous one ended at least a day ago.
     pub fn again(before: Option<Self>, now: LogTime) -> Self {
         let lately = before.filter(|before| now.get().saturating_sub(before.until.get()) < Self::LONGEST_MS);
         let pause_ms = lately.map_or(Self::SHORTEST_MS, |before| (before.pause_ms * 2).min(Self::LONGEST_MS));
@@ -344,20 +350,20 @@ impl NoRoom {
 }
 
 impl Device {
-    /// Until when it is given no copies, because it had no room for one.
+    /// Returns the end of the device's out-of-space backoff, or `None` if there is none at `now`.
     pub fn without_room(&self, now: LogTime) -> Option<LogTime> {
         self.no_room.map(|no_room| no_room.until).filter(|until| now < *until)
     }
 
-    /// Whether it may have copies: in service, and not to be emptied.
+    /// Returns whether the device can hold replicas: it is in service and not draining.
     pub const fn is_here(&self) -> bool {
         self.alive && self.draining.is_none()
     }
 
-    /// Why its SDS does not use it, if what it holds may be given up; else why not.
+    /// Returns the SDS's refusal of the device, if an operator may reset the device.
     ///
     /// # Errors
-    /// It is in service, or would not begin anew whatever is said.
+    /// The device is in service, or its SDS has not reported it as incomplete.
     pub fn may_be_reset(&self) -> Result<&DeviceRefusal, &'static str> {
         let refused = self.refused.as_ref().filter(|refused| refused.incomplete && !self.alive);
         refused.ok_or(
@@ -365,7 +371,7 @@ impl Device {
         )
     }
 
-    /// Takes it into service or out of it. One that is out already keeps the time since when.
+    /// Puts the device into or out of service. A device that is already out of service keeps its `lost_at`.
     pub fn serve(&mut self, alive: bool, now: LogTime) {
         self.alive = alive;
         self.lost_at = if alive { None } else { Some(self.lost_at.unwrap_or(now)) };
@@ -375,14 +381,14 @@ impl Device {
 /// A storage data client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sdc {
-    /// Its id.
+    /// The client's id.
     pub id: SdcId,
-    /// Unique.
+    /// The unique name.
     pub name: String,
-    /// Its last start; none until it is seen.
+    /// The latest registration; `None` before the first.
     pub registration: Option<Registration>,
-    /// May get tokens.
+    /// The client may receive tokens.
     pub approved: bool,
-    /// As of an SDS.
+    /// The reserved name from before a rename; see [`Sds::former_name`].
     pub former_name: Option<String>,
 }

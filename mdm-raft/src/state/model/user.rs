@@ -1,34 +1,34 @@
-//! People, and what stands for them in calls.
+//! Users and their credentials.
 
 use std::fmt;
 
 use pflex_proto::{ids::LogTime, roles::Role};
 
-/// The revision that made the user: never given out twice, also not after a restore.
+/// A user's id: the revision that created the user. Never reused, even after a restore.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct UserId(pub u64);
 
-/// Somebody who may log in.
+/// A user account.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct User {
-    /// Who.
+    /// The user's id.
     pub id: UserId,
-    /// As typed at a login; unique.
+    /// The unique login name.
     pub name: String,
     /// What the user may do.
     pub role: Role,
-    /// Neither the password nor a key lets the user in.
+    /// The user can authenticate with neither password nor API key.
     pub disabled: bool,
-    /// Wall clock, for people.
+    /// Creation time by wall clock, for display.
     pub created_at_ms: u64,
-    /// Wall clock, for people; 0: never.
+    /// Time of the last login by wall clock, for display; 0 if never.
     pub last_login_at_ms: u64,
 }
 
-/// The argon2 hash of a user's password, as a PHC string. A table of its own, because no backup has it.
+/// The argon2 hash of a user's password, as a PHC string. It has its own table because backups exclude it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Password {
-    /// Whose.
+    /// The password's owner.
     pub user: UserId,
     /// The hash; never printed (I7).
     pub hash: String,
@@ -40,56 +40,56 @@ impl fmt::Debug for Password {
     }
 }
 
-/// SHA-256 of the random part of a token: who reads the state cannot say the token.
+/// SHA-256 of a token's random part, so that the token cannot be recovered from the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TokenHash(pub [u8; 32]);
 
-/// The revision that made the credential; a token names it.
+/// A credential's id: the revision that created it. Bearer tokens contain this id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CredentialId(pub u64);
 
-/// What a token is looked up in.
+/// The stored record against which a bearer token is verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Credential {
-    /// Which.
+    /// The credential's id.
     pub id: CredentialId,
-    /// For whom it stands; none: the owner of a member's host, who needs no account.
+    /// The authenticated user; `None` for the owner of an MDM's host, who needs no account.
     pub user: Option<UserId>,
-    /// Of the token that callers send.
+    /// Hash of the token that callers send.
     pub hash: TokenHash,
-    /// When that token ends; none: when it is deleted.
+    /// When the token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,
-    /// Wall clock, for people.
+    /// Creation time by wall clock, for display.
     pub made_at_ms: u64,
-    /// What it is.
+    /// The type of credential.
     pub kind: CredentialKind,
 }
 
-/// What a credential is.
+/// The type of a credential.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CredentialKind {
-    /// Somebody logged in.
+    /// A login session.
     Login {
-        /// Of the token that gets the next access token.
+        /// Hash of the refresh token.
         refresh: TokenHash,
         /// When the login began.
         begun: LogTime,
-        /// When it ends, unless it is used.
+        /// When the session expires unless it is refreshed.
         until: LogTime,
     },
-    /// For a program.
+    /// An API key.
     Key {
-        /// Unique.
+        /// The key's unique name.
         name: String,
-        /// What it allows, as far as its user may do that still.
+        /// The key's role, capped by the current role of its user.
         role: Role,
     },
-    /// Lets somebody log in once without a password.
+    /// A one-time code for logging in without a password.
     Code,
 }
 
 impl Credential {
-    /// Whether it will never be good again.
+    /// Returns whether the credential has expired permanently.
     pub fn is_over(&self, now: LogTime) -> bool {
         match &self.kind {
             CredentialKind::Login { until, .. } => *until <= now,

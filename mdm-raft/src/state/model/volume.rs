@@ -1,4 +1,4 @@
-//! Volumes and who may use them.
+//! Volumes and their mappings to clients.
 
 use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId};
 
@@ -7,9 +7,9 @@ use super::{CutId, PolicyId, Tick};
 /// How IO on a volume is authorised (S20, S21).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TokenMode {
-    /// A token is good for any IO until it expires.
+    /// A token is valid for any IO until it expires.
     Lease,
-    /// A token is good for one IO.
+    /// A token is valid for one IO.
     PerIo,
 }
 
@@ -21,18 +21,18 @@ pub enum Access {
     ReadWrite,
 }
 
-/// Until when a snapshot stays, whoever wants it gone. Log time may jump by 30 days and a wall clock can be set, so
-/// both must have passed it.
+/// Protects a snapshot from deletion until a deadline. Log time may jump by 30 days and a wall clock can be set, so
+/// both clocks must have passed the deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Protection {
-    /// In log time.
+    /// The deadline in log time.
     pub until: LogTime,
-    /// By the wall clock of the leader that proposes the deletion.
+    /// The deadline by the wall clock of the leader that proposes the deletion.
     pub until_wall_ms: u64,
 }
 
 impl Protection {
-    /// Whether it still holds.
+    /// Returns whether the protection is still in effect.
     pub const fn holds(&self, now: LogTime, wall_ms: u64) -> bool {
         now.get() < self.until.get() || wall_ms < self.until_wall_ms
     }
@@ -41,79 +41,79 @@ impl Protection {
 /// A volume. Snapshots and clones are volumes, too.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Volume {
-    /// Its id.
+    /// The volume's id.
     pub id: VolumeId,
-    /// Unique. That of a snapshot is `VOLUME@NAME`.
+    /// The unique name; `VOLUME@NAME` for a snapshot.
     pub name: String,
-    /// Where its chunks are.
+    /// The pool that stores the volume's chunks.
     pub pool: PoolId,
     /// A multiple of 4 KiB.
     pub size: ByteCount,
-    /// What placement hashes.
+    /// The volume tree, whose id placement hashes.
     pub vtree: VtreeId,
-    /// What it was made with, and requests of clients name. They never learn of heads.
+    /// The layer that the volume was created with. Client requests name this layer; clients never see head layers.
     pub layer: LayerId,
-    /// What it writes, or shows if it is frozen. It never falls (L5).
+    /// The layer that the volume writes, or reads if it is read-only. It never decreases (L5).
     pub head: LayerId,
     /// Raised to revoke every token issued before (S20).
     pub epoch: VolumeEpoch,
-    /// How its IO is authorised.
+    /// How IO to the volume is authorised.
     pub token_mode: TokenMode,
-    /// By the proposer's wall clock; for people.
+    /// Creation time by the proposer's wall clock, for display.
     pub created_wall_ms: u64,
-    /// What is known of its data since a restore.
+    /// Whether the volume's data was found after a restore.
     pub data: VolumeData,
-    /// The key that its data is encrypted with, wrapped by one that only clients have; empty: it is not encrypted.
+    /// The data encryption key, wrapped with a key that only clients have; empty if the volume is not encrypted.
     pub wrapped_key: Vec<u8>,
-    /// Nobody can write it: its head is a closed layer.
+    /// The volume is a read-only snapshot: its head is a closed layer.
     pub frozen: bool,
-    /// The volume that it is a snapshot of, which may be gone.
+    /// For a snapshot: the source volume, which may have been deleted.
     pub of: Option<VolumeId>,
-    /// The open cut that it is in: one at most.
+    /// The open snapshot barrier that the volume is part of, if any.
     pub cut: Option<CutId>,
-    /// The cut that made it. All that one cut made are of one moment.
+    /// The snapshot barrier that created this volume. All volumes from one barrier are mutually consistent.
     pub taken: Option<CutId>,
-    /// What takes snapshots of it by itself.
+    /// The snapshot policy attached to this volume.
     pub policy: Option<PolicyId>,
-    /// It was taken by one.
+    /// For a scheduled snapshot: the policy run that took it.
     pub tick: Option<Tick>,
-    /// It cannot be deleted yet.
+    /// Deletion protection, if any.
     pub protected: Option<Protection>,
 }
 
 impl Volume {
-    /// What its pool has promised it: what nobody writes takes nothing more.
+    /// Returns the bytes provisioned for this volume; 0 for a read-only snapshot, which cannot grow.
     pub const fn promised(&self) -> u64 {
         if self.frozen { 0 } else { self.size.get() }
     }
 
-    /// Whether it became `now` by what is known of its data: no news for those who do IO.
+    /// Returns whether `now` differs only in the `data` field, a change that does not affect IO.
     pub fn differs_in_data_only(&self, now: &Self) -> bool {
         self.data != now.data && Self { data: now.data, ..self.clone() } == *now
     }
 }
 
-/// Whether anybody has data of a volume that came out of a backup (S19). One that was deleted after the backup is there again
-/// and reads zeros, and its owner must hear so.
+/// Whether any device has data for a volume restored from a backup (S19). A volume that was deleted after the backup
+/// reappears and reads as zeros, and its owner must be warned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum VolumeData {
-    /// Nothing speaks against it.
+    /// There is no indication that data is missing.
     #[default]
     Presumed,
-    /// The recovery is not over, and no device has named it yet.
+    /// The recovery is in progress, and no device has reported data for the volume yet.
     Sought,
-    /// No device that reported had any, and nobody has mapped it since.
+    /// No reporting device had data for the volume, and it has not been mapped since.
     Missing,
 }
 
-/// An SDC's right to a volume.
+/// An SDC's access to a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mapping {
     /// The volume.
     pub volume: VolumeId,
     /// The client.
     pub sdc: SdcId,
-    /// What it may do.
+    /// The access mode.
     pub access: Access,
     /// IOs per second; 0 is no limit.
     pub iops_limit: u64,

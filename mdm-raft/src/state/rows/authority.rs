@@ -1,4 +1,4 @@
-//! Rows of the cluster's authorities, their keys, and tokens to join with.
+//! Rows of the cluster's certificate authorities, their keys, and join tokens.
 
 use pflex_common::certificate::Part;
 use pflex_proto::ids::LogTime;

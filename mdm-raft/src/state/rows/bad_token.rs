@@ -14,7 +14,7 @@ use crate::state::{
     table::Table,
 };
 
-/// As IPv6, so that a key has one length and one form.
+/// Converts an address to IPv6, so that all keys have the same length and form.
 fn address_bits(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().to_bits(),

@@ -27,25 +27,25 @@ use crate::state::{
 /// The rows of `config`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConfigRow {
-    /// Who the cluster is.
+    /// The cluster's identity.
     Cluster(Cluster),
-    /// The last ids given out.
+    /// The last ids allocated.
     Counters(Counters),
-    /// The last command.
+    /// The last command applied.
     Position(Position),
     /// Ends of the token hash chain.
     TokenChain(TokenChain),
-    /// What an operator has tuned.
+    /// Settings changed by an operator.
     Settings(Settings),
-    /// When a leader last held back verdicts.
+    /// The last time the mass-failure guard triggered.
     EvictionHold(EvictionHold),
-    /// Which id belongs to which store of an MDM.
+    /// The store UUID of each MDM id.
     MdmStores(MdmStores),
     /// Members that were removed and not added again.
     RemovedMdms(BTreeSet<MdmId>),
 }
 
-/// Which row of `config`; the text is the key.
+/// Identifies a row of `config`. The stored key is the text form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[allow(missing_docs, reason = "as `ConfigRow`")]
 pub enum ConfigKey {
@@ -226,7 +226,7 @@ impl Row for ConfigRow {
                 let row: proto::Settings = open(value)?;
                 let mut settings = Settings::default();
                 for (key, value) in row.chosen {
-                    // A setting of another version: this one goes by what it knows.
+                    // Ignore settings that this version does not know.
                     if let Some(setting) = Setting::of(&key) {
                         settings.set(setting, value);
                     }
@@ -264,7 +264,7 @@ const fn volumes_row((first, last): &(VolumeId, VolumeId)) -> proto::VolumeIds {
     proto::VolumeIds { first: first.get(), last: last.get() }
 }
 
-/// 32 bytes of a hash.
+/// Decodes a 32-byte hash chain link.
 pub(super) fn link(bytes: &[u8]) -> Result<Link, RowError> {
     bytes.try_into().map(Link).map_err(|_| bad("link", format_args!("{} bytes long", bytes.len())))
 }
@@ -354,7 +354,7 @@ impl Row for Node {
 
 impl Row for HistoryRow {
     const TABLE: Table = Table::RegistrationHistory;
-    /// The component and which of its registrations.
+    /// The component and its registration count.
     type Key = (Component, u64);
 
     fn key(&self) -> (Component, u64) {

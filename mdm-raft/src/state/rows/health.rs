@@ -1,4 +1,4 @@
-//! Rows of health, of machines, and of samples.
+//! Row encodings for component health, host metadata and samples.
 
 use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 

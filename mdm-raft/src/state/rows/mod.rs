@@ -1,6 +1,7 @@
-//! How each domain type is kept in a row: big-endian key, one format byte, protobuf (`proto/rows.proto`).
+//! Row encoding of each domain type: a big-endian key, and a value of one format byte plus protobuf
+//! (`proto/rows.proto`).
 //!
-//! A row that does not decode stops the load: a state with a hole in it would answer wrongly (I8).
+//! A row that fails to decode aborts the load, because an incomplete state would give wrong answers (I8).
 
 mod authority;
 mod bad_token;
@@ -24,30 +25,30 @@ use prost::Message;
 use super::table::Table;
 pub(crate) use crate::pb::pflex::mdm::rows::v1 as proto;
 
-/// The format byte of every row written today.
+/// The format byte of every row that this version writes.
 const FORMAT: u8 = 1;
 
 /// A type that is the row of a table.
 pub trait Row: Clone + PartialEq {
-    /// Its table.
+    /// The table that stores rows of this type.
     const TABLE: Table;
-    /// What orders the table.
+    /// The key type, which orders the table.
     type Key: Copy + Ord + std::fmt::Debug;
 
     /// The key of this row.
     fn key(&self) -> Self::Key;
-    /// A key as the store has it.
+    /// Encodes a key for storage.
     fn encode_key(key: Self::Key) -> Vec<u8>;
-    /// The value as the store has it.
+    /// Encodes the row's value for storage.
     fn encode(&self) -> Vec<u8>;
-    /// A row read back.
+    /// Decodes a stored row.
     ///
     /// # Errors
     /// When the bytes are not a row of this table.
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError>;
 }
 
-/// Why bytes are not a row.
+/// Why a stored row failed to decode.
 #[derive(Debug, thiserror::Error)]
 pub enum RowError {
     /// The key has the wrong length or number.
@@ -62,15 +63,15 @@ pub enum RowError {
         /// The first byte, if any.
         found: Option<u8>,
     },
-    /// The value is no protobuf of this table.
+    /// The value is not a valid protobuf message of this table.
     #[error("row does not decode")]
     Protobuf(#[from] prost::DecodeError),
-    /// A field has a value that cannot be.
+    /// A field has an invalid value.
     #[error("field {field} cannot be {value}")]
     Field {
-        /// Which.
+        /// The field's name.
         field: &'static str,
-        /// What it was.
+        /// The invalid value.
         value: String,
     },
 }
@@ -93,7 +94,7 @@ fn bad(field: &'static str, value: impl std::fmt::Display) -> RowError {
     RowError::Field { field, value: value.to_string() }
 }
 
-/// 0 is no id: counters start at 1.
+/// Decodes an optional id. 0 means `None`, because ids start at 1.
 fn optional<Id: From<u32>>(raw: u32) -> Option<Id> {
     (raw != 0).then(|| Id::from(raw))
 }

@@ -1,4 +1,4 @@
-//! Rows of what was known before a restore.
+//! Rows of the placement group configurations reported after a restore.
 
 use pflex_proto::ids::{ClusterGeneration, DeviceId, Epoch, PgId, PgIndex, PoolId, VolatilityId};
 

@@ -1,4 +1,4 @@
-//! Rows of exactly-once sessions and the outcomes they keep.
+//! Rows of exactly-once sessions and their stored outcomes.
 
 use pflex_proto::ids::{ClientId, ClientSequence, LogTime};
 use prost::Message as _;

@@ -1,4 +1,4 @@
-//! Rows of people, their passwords and their credentials.
+//! Rows of users, their passwords and their credentials.
 
 use pflex_proto::{ids::LogTime, roles::Role};
 

@@ -94,7 +94,7 @@ impl From<&Volume> for proto::Volume {
             created_wall_ms: volume.created_wall_ms,
             data: data_code(volume.data),
             wrapped_key: volume.wrapped_key.clone(),
-            // A volume whose tree has one layer has the row that it always had.
+            // Omitted for a volume with one layer, so that its row keeps the format of earlier releases.
             head: (volume.head != volume.layer).then_some(volume.head.get()),
             frozen: volume.frozen,
             of: volume.of.map_or(0, VolumeId::get),
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
     use crate::state::model::{Minute, Tick};
 
-    /// Of a volume as an earlier release wrote it: `v`, 1 GiB in pool 1.
+    /// A volume row as an earlier release wrote it: `v`, 1 GiB in pool 1.
     const RELEASED: [u8; 25] = [
         1, 0x0a, 1, b'v', 0x10, 1, 0x18, 0x80, 0x80, 0x80, 0x80, 4, 0x20, 1, 0x30, 1, 0x38, 1, 0x40, 0x80, 0xd0, 0x95,
         0xff, 0xbc, 0x31,
@@ -197,7 +197,7 @@ mod tests {
         let plain = Volume::decode(&Volume::encode_key(VolumeId(1)), &RELEASED).expect("it was written so");
         let protected = Some(Protection { until: LogTime(5), until_wall_ms: 6 });
         let (of, cut, taken) = (Some(VolumeId(7)), Some(CutId(8)), Some(CutId(9)));
-        // A head of 0 is not the same as none.
+        // Head layer 0 must be distinguishable from an omitted head.
         for (layer, head) in [(0, 3), (3, 0), (3, 3)] {
             let (layer, head) = (LayerId(layer), LayerId(head));
             let (policy, tick) = (Some(PolicyId(4)), Some(Tick { policy: PolicyId(5), minute: Minute(6) }));
