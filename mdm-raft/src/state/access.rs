@@ -1,4 +1,4 @@
-//! Who a caller is, by the token of its call.
+//! Authenticates API callers by their bearer tokens.
 
 use pflex_common::net::Endpoint;
 use pflex_proto::{
@@ -12,44 +12,44 @@ use super::{
     model::{Credential, CredentialId, CredentialKind, Event, Kind, TokenHash, User, UserId},
 };
 
-/// What the owner of a member's host is called where people have names.
+/// The user name shown for the owner of an MDM's host.
 const OWNER: &str = "owner";
 
-/// Somebody whose token is good.
+/// An authenticated caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Known {
-    /// As the audit calls them.
+    /// The caller's name in audit events.
     pub name: String,
-    /// What they may do.
+    /// The caller's effective role.
     pub role: Role,
-    /// None: the owner of a member's host.
+    /// The user account; `None` for the owner of an MDM's host.
     pub user: Option<UserId>,
-    /// What their token is.
+    /// The credential that the caller presented.
     pub credential: CredentialId,
-    /// When their token ends; none: when it is deleted.
+    /// When the token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,
-    /// When their login or key was created, by the wall clock.
+    /// When the login or API key was created, by the wall clock.
     pub made_at_ms: u64,
 }
 
-/// What is wrong with a token.
+/// Why a bearer token was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BearerFlaw {
-    /// This member knows no such token, or no longer. One that is behind may not know it yet.
+    /// This MDM does not know the token. A lagging MDM may not have applied its creation yet.
     Unknown,
-    /// Its time is over.
+    /// The token has expired.
     Expired,
-    /// Its user may not log in any more.
+    /// The token's user is disabled.
     Disabled,
 }
 
 impl State {
-    /// Whether callers must be known.
+    /// Returns whether the client API requires authentication.
     pub fn is_closed(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.closed)
     }
 
-    /// Whom an access token or a key stands for.
+    /// Authenticates an access token or API key.
     ///
     /// # Errors
     /// See [`BearerFlaw`].
@@ -64,7 +64,7 @@ impl State {
         self.stands_for(credential)
     }
 
-    /// Whether a login or key is still good for what was begun with it.
+    /// Checks that a login or API key is still valid, for operations that were started with it.
     ///
     /// # Errors
     /// See [`BearerFlaw`].
@@ -72,7 +72,7 @@ impl State {
         self.stands_for(self.credential(id, now)?).map(drop)
     }
 
-    /// Whose login a refresh token continues.
+    /// Authenticates a refresh token.
     ///
     /// # Errors
     /// See [`BearerFlaw`].
@@ -86,7 +86,7 @@ impl State {
         }
     }
 
-    /// Who may log in with a code.
+    /// Authenticates a one-time login code.
     ///
     /// # Errors
     /// See [`BearerFlaw`].
@@ -126,17 +126,18 @@ impl State {
         })
     }
 
-    /// Whether a credential is a program's.
+    /// Returns whether a credential is an API key.
     pub fn is_key(&self, id: CredentialId) -> bool {
         self.credentials.get(id).is_some_and(|one| matches!(one.kind, CredentialKind::Key { .. }))
     }
 
-    /// Who opened an exactly-once session; none: there is no such session.
+    /// Returns the user, if any, who opened an exactly-once session. The outer `None` means that the session does not
+    /// exist.
     pub fn session_user(&self, client: ClientId) -> Option<Option<UserId>> {
         self.sessions.get(client).map(|session| session.user)
     }
 
-    /// Components that registered from other hosts, with their addresses.
+    /// Lists the components that registered a non-local address, with that address.
     pub fn only_found_elsewhere(&self) -> Vec<String> {
         let sds = self.sds.values().map(|sds| (Kind::Sds, &sds.name, sds.registration.as_ref()));
         let sdcs = self.sdcs.values().map(|sdc| (Kind::Sdc, &sdc.name, sdc.registration.as_ref()));
@@ -151,28 +152,29 @@ impl State {
         .collect()
     }
 
-    /// The user of this name.
+    /// Looks up a user by name.
     pub fn user_by_name(&self, name: &str) -> Option<&User> {
         self.users.values().find(|user| user.name == name)
     }
 
-    /// The user's password, if there is one.
+    /// Returns the user's password hash, if there is one.
     pub fn password_of(&self, user: UserId) -> Option<&str> {
         self.passwords.get(user).map(|password| password.hash.as_str())
     }
 
-    /// Everybody who may log in, oldest first.
+    /// Returns all users, oldest first.
     pub fn all_users(&self) -> impl Iterator<Item = &User> {
         self.users.values()
     }
 
-    /// Every credential that has not expired by log time, oldest first.
+    /// Returns the credentials that have not expired by log time, oldest first.
     pub fn good_credentials(&self, now: LogTime) -> impl Iterator<Item = &Credential> {
         self.credentials.values().filter(move |credential| !credential.is_over(now))
     }
 
-    /// When a credential expires by the wall clock, which unlike log time runs on while the cluster is off. `lifetime_ms` is what
-    /// its token says, if the token is at hand. Never used in apply: nothing is deleted because of a clock that may be wrong.
+    /// Returns when a credential expires by the wall clock, which unlike log time keeps running while the cluster is
+    /// off. `lifetime_ms` is the lifetime encoded in the token, if available. Never used in apply: a wrong clock must
+    /// not delete anything.
     pub fn credential_wall_expiry(&self, id: CredentialId, lifetime_ms: Option<u64>) -> Option<u64> {
         let credential = self.credentials.get(id)?;
         let after = |ms: u64| credential.made_at_ms.saturating_add(ms);
@@ -192,8 +194,9 @@ impl State {
         }
     }
 
-    /// The wall-clock time of a log-time deadline that was set at `revision`. Rows do not keep the log time of their creation, so
-    /// it is taken from the events around it. Once those are trimmed, outages before the oldest event go uncounted.
+    /// Converts a log-time deadline that was set at `revision` to wall-clock time. Rows do not store the log time of
+    /// their creation, so it is estimated from the surrounding events. Once those are trimmed, outages before the
+    /// oldest event go uncounted.
     pub(super) fn wall_expiry(&self, revision: u64, made_at_ms: u64, until: LogTime) -> Option<u64> {
         let next = self.events.range(Revision(revision)..).next();
         let Some(previous) = self.events.range(..=Revision(revision)).next_back() else {

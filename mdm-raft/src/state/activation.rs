@@ -1,61 +1,62 @@
-//! Which configurations must be activated before their primary answers (S11), and who may be chosen until then.
+//! Activation (S11): which placement group (PG) configurations must be activated before their primary serves IO, and
+//! which replicas can be chosen until then.
 //!
-//! *The schedule*: {A,B} serves, A dies, {B} commits, and before B has answered anything its disk is lost. A still has
-//! every acknowledged write, but is no member any more. So a group remembers its **holders**, the copies that have every
-//! acknowledged write, as long as its primary has not said that it is about to answer alone with its in-sync copies: if
-//! none of those is alive, one of the holders is chosen. `activate` (`ReconfigurePgs`) ends that: its primary answers only
-//! after it has committed.
+//! *The failure scenario*: {A,B} serves, A dies, {B} commits, and B loses its disk before it has served anything. A
+//! still has every acknowledged write but is not a member. So a PG remembers its **holders**, the replicas that have
+//! every acknowledged write, until its primary announces that it will serve with only the in-sync set. Until then, a
+//! holder is chosen if no in-sync replica is alive. The announcement is `activate` in `ReconfigurePgs`, and the primary
+//! serves only after it has committed.
 //!
-//! A configuration whose in-sync copies include all holders needs none, because whatever is acknowledged in it is durable
-//! on every one of them, and every one of them granted the lease that reads need. Such are: a joiner that comes (S3), a
-//! lead that moves, a copy that restarted (S2), the return of the last one. With what follows, by induction over epochs:
-//! *while holders are noted nothing is answered, every holder has all that was acknowledged before, and who is in sync is a
-//! holder*:
-//! - the first configuration that leaves a copy out takes those in sync before as holders; whether its primary had
-//!   answered is not known, and makes no difference;
-//! - every later one takes its in-sync copies from the holders. Nobody else can come: joiners are proposed only by primaries
-//!   that answer, and proposals of others are refused;
-//! - nothing destroys what a holder has: it is filled as a joiner, moved or dropped only by a primary that answers. What
-//!   reconciliation (S1) undoes on one that is in sync was never acknowledged, and is nothing that another one would miss;
-//! - `activate` names the epoch: it commits before another configuration does, or never.
+//! A configuration whose in-sync set includes all holders needs no activation, because every write acknowledged in it
+//! is durable on all of them, and all of them granted the read lease. Examples are a replica that joins (S3), a primary
+//! transfer, a replica restart (S2) and the return of the last replica. The invariant is: *while holders are recorded
+//! no IO is served, every holder has all acknowledged writes, and every in-sync replica is a holder*. It holds by
+//! induction over epochs:
+//! - the first configuration that drops a replica takes the previous in-sync set as holders. Whether the previous
+//!   primary had served is unknown and irrelevant;
+//! - every later one takes its in-sync set from the holders. No other replica can join, because only a serving primary
+//!   proposes joins and other proposals are rejected;
+//! - a holder's data is never destroyed, because only a serving primary resyncs, moves or drops a replica.
+//!   Reconciliation (S1) undoes only unacknowledged writes;
+//! - `activate` names the epoch, so it commits before any later configuration or not at all.
 //!
-//! Four things end it without: a proposal that takes in as many copies as it lets go (a move that arrives), for its primary
-//! answers already and no redundancy is lost; a forced promotion (S12) and the end of a recovery (S19), which choose anew;
-//! and the placing of a pool that holds nothing. A copy that loses its place, its data (S13) or some of its writes (S26) is no
-//! holder any more.
+//! Four things clear the holders without `activate`: a proposal that adds as many replicas as it removes (a completed
+//! move), because its primary already serves and no redundancy is lost; a forced promotion (S12) and the end of a
+//! recovery (S19), which choose a new set; and the placement of an empty pool. A replica that loses its assignment, its
+//! data (S13) or some of its writes (S26) stops being a holder.
 
 use pflex_proto::ids::{DeviceId, Member};
 
 use super::model::Pg;
 
 impl Pg {
-    /// Every copy that has all acknowledged writes.
+    /// Returns the replicas that have all acknowledged writes.
     pub fn complete(&self) -> &[Member] {
         if self.holders.is_empty() { &self.config.in_sync } else { &self.holders }
     }
 
-    /// Whether a copy counts, dead or alive: it must keep its place and its data.
+    /// Returns whether the replica on `device`, alive or not, has all acknowledged writes and so must be kept.
     pub fn is_complete_on(&self, device: DeviceId) -> bool {
         self.complete().iter().any(|member| member.device == device)
     }
 
-    /// Its primary may answer: it has said so, or need not.
+    /// Returns whether the primary may serve: the configuration is activated or needs no activation.
     pub fn is_activated(&self) -> bool {
         self.holders.is_empty()
     }
 
-    /// Holders beyond the in-sync copies: who may yet be chosen.
+    /// Returns the holders outside the in-sync set, which can still be chosen as primary.
     pub fn fallback(&self) -> impl Iterator<Item = &Member> {
         self.holders.iter().filter(|member| self.config.member(member.device).is_none())
     }
 
-    /// Follows a change of configuration. `before` were complete.
+    /// Updates the holders after a configuration change. `before` lists the replicas that had all acknowledged writes.
     pub(super) fn carry_holders(&mut self, before: Vec<Member>) {
         let (in_sync, replicas) = (&self.config.in_sync, &self.replicas);
         self.holders = before;
         self.holders.retain(|holder| replicas.contains(&holder.device));
         for holder in &mut self.holders {
-            // S2: a restarted copy keeps its place under its new life.
+            // S2: a restarted replica stays a holder under its new incarnation.
             if let Some(now) = in_sync.iter().find(|now| now.device == holder.device) {
                 holder.incarnation = holder.incarnation.max(now.incarnation);
             }
@@ -65,7 +66,7 @@ impl Pg {
         }
     }
 
-    /// S26: this copy lacks something, so it may not be chosen.
+    /// Removes a replica that lacks committed writes from the holders, so that it cannot be chosen (S26).
     pub(super) fn no_holder(&mut self, device: DeviceId) {
         if self.holders.is_empty() {
             return;
@@ -76,13 +77,14 @@ impl Pg {
         }
     }
 
-    /// The configuration is activated, or chosen for good.
+    /// Marks the configuration as activated.
     pub(super) fn activate(&mut self) {
         self.holders.clear();
         self.drop_forgetful();
     }
 
-    /// S14: who serves has the memory that counts from now on; and only of copies that count it matters what they forgot.
+    /// Prunes `forgot` (S14). In-sync replicas of a served PG are the new baseline, and incomplete replicas are
+    /// irrelevant.
     pub(super) fn drop_forgetful(&mut self) {
         let mut forgot = std::mem::take(&mut self.forgot);
         forgot.retain(|device| match self.config.member(*device) {

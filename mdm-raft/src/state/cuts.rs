@@ -1,4 +1,4 @@
-//! Open cuts: which there are, and what ends an attempt.
+//! Queries on open snapshot barriers (`Cut`), and the changes that void an attempt.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +10,17 @@ use super::{
 };
 
 impl State {
-    /// A cut that is open.
+    /// Looks up an open barrier.
     pub fn cut(&self, id: CutId) -> Option<&Cut> {
         self.cuts.get(id)
     }
 
-    /// All of these, the oldest first.
+    /// Returns all open barriers, oldest first.
     pub fn all_cuts(&self) -> impl ExactSizeIterator<Item = &Cut> {
         self.cuts.values()
     }
 
-    /// How the cut stands that a volume is in.
+    /// Returns the state of the barrier that a volume is part of, if any.
     pub fn open_cut_of(&self, volume: &Volume) -> Option<OpenCut> {
         let cut = self.cuts.get(volume.cut?)?;
         Some(OpenCut {
@@ -32,22 +32,22 @@ impl State {
         })
     }
 
-    /// Whether an attempt of a cut is under way that a change of this pool's primaries would end. Between attempts, and
-    /// while one is void, leads may move.
+    /// Returns whether a barrier attempt is running that a primary change in this pool would void. Primaries may move
+    /// between attempts and while an attempt is void.
     pub fn is_cutting(&self, pool: PoolId) -> bool {
         let attempts = self.cuts.values().filter(|cut| cut.void.is_none());
         attempts.flat_map(|cut| &cut.volumes).any(|one| self.pool_of(one.volume) == Some(pool))
     }
 
-    /// What follows for cuts and trees from what the running command has changed.
+    /// Updates barriers, migrations and volume trees to match the changes of the current command.
     pub(super) fn follow_cuts(&mut self, revision: Revision) {
         self.drop_damaged_moves();
         self.void_attempts();
         self.settle_trees(revision);
     }
 
-    /// L4: a new primary, or an old one in a new life, has not closed its gate. It learns of its lead from the very
-    /// command that makes the attempt void, so nothing that it acknowledges can get into what the cut is for.
+    /// Voids attempts whose pools had a primary change (L4). A new or restarted primary has not paused writes. It
+    /// learns of its role from the same command that voids the attempt, so none of its writes can reach the snapshot.
     fn void_attempts(&mut self) {
         if self.cuts.is_empty() {
             return;
@@ -72,13 +72,13 @@ impl State {
     }
 }
 
-/// Who leads a group, in which life.
+/// Returns the primary of a placement group, with its incarnation.
 pub(super) fn lead(pg: &Pg) -> Option<Member> {
     pg.config.primary.and_then(|device| pg.config.member(device)).copied()
 }
 
-/// Says so if a group is led otherwise than before: its gate may be open. Copies that join, leave or move change
-/// nothing.
+/// Describes a change of a placement group's primary, which may leave writes unpaused. Returns `None` if only
+/// secondaries joined, left or moved.
 pub(super) fn lead_changed(id: PgId, before: Option<&Pg>, now: Option<&Pg>) -> Option<String> {
     let Some(before) = before else {
         return Some(format!("placement group {id} is new: those of its pool have doubled"));

@@ -8,13 +8,13 @@ use super::{
 };
 
 impl State {
-    /// The object that a name or `id:N` stands for.
+    /// Looks up an object by name or by `id:N`.
     pub fn entity(&self, kind: EntityKind, name: &str) -> Option<Entity> {
         let id = reference::id_of(name).or_else(|| self.id_of_name(kind, name))?;
         Some(Entity { kind, id }).filter(|entity| self.entity_name(*entity).is_some())
     }
 
-    /// The present name of an object; none if it does not exist.
+    /// Returns an object's current name, or `None` if it does not exist.
     pub fn entity_name(&self, Entity { kind, id }: Entity) -> Option<String> {
         let short = u32::try_from(id).ok();
         Some(match kind {
@@ -30,7 +30,7 @@ impl State {
         })
     }
 
-    /// The name that `id:N` stands for. A name, and the id of nothing, come back as they are.
+    /// Resolves `id:N` to the object's name. Names and unknown ids are returned unchanged.
     pub fn resolve(&self, kind: EntityKind, name: &str) -> String {
         reference::id_of(name).and_then(|id| self.entity_name(Entity { kind, id })).unwrap_or_else(|| name.to_owned())
     }
@@ -64,7 +64,7 @@ impl State {
         follow!(volumes: Volume, policies: Schedule);
     }
 
-    /// Properties belong to existing objects, and no mapping exceeds an access limit.
+    /// Checks that properties belong to existing objects, and that no mapping exceeds an access limit.
     pub(super) fn check_properties(&self) -> Result<(), String> {
         for row in self.properties.values() {
             if self.entity_name(row.of).is_none() {

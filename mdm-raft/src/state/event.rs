@@ -1,4 +1,4 @@
-//! What watchers of the cluster map are told about an apply: whole objects, never fields of them.
+//! Cluster map updates that an apply produces for watchers. Updates contain whole objects, never single fields.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,13 @@ use super::{
 /// One change of the map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MapEvent {
-    /// The command that made it; a watcher applies all of one revision together.
+    /// The revision of the change. A watcher applies all changes of one revision together.
     pub revision: Revision,
     /// What changed.
     pub change: MapChange,
 }
 
-/// The object as it is now, or that it is gone.
+/// The new value of an object, or its removal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MapChange {
     /// A protection domain.
@@ -34,19 +34,19 @@ pub enum MapChange {
     Pg(Pg),
     /// An SDC.
     Sdc(Sdc),
-    /// The layers of volumes.
+    /// A volume tree.
     Tree(VolumeTree),
-    /// A volume with all its mappings, and the cut that it is in.
+    /// A volume with all its mappings and its open snapshot barrier.
     Volume(Volume, Vec<Mapping>, Option<OpenCut>),
-    /// Gone. The groups of a pool go with it.
+    /// An object was removed. Removing a pool also removes its placement groups.
     Removed(ObjectRef),
     /// A recovery is over (S19).
     RecoveryEnded,
-    /// A catalog has changed which volume ids count as deleted, which only a full map can say (S19).
+    /// A catalog changed which volume ids count as deleted, which only a full map can convey (S19).
     CatalogAdopted,
 }
 
-/// Names an object that is gone.
+/// Identifies a removed object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "the kinds of objects")]
 pub enum ObjectRef {
@@ -60,7 +60,7 @@ pub enum ObjectRef {
 }
 
 impl State {
-    /// The map changes of the running apply, in an order that never names an object before it exists.
+    /// Returns the map changes of the current command, ordered so that no object is referenced before it exists.
     pub(super) fn map_changes(&self) -> Vec<MapChange> {
         let mut changes = Vec::new();
         let mut removed = Vec::new();
@@ -81,15 +81,15 @@ impl State {
         table!(devices, Device);
         table!(sdcs, Sdc);
         table!(trees, Tree);
-        // Whose configuration was only activated (S11) has nothing that a client acts by; its primary asked for it, and is
-        // told by the answer.
+        // Skip placement groups that were only activated (S11): clients do not need that, and the primary learns it
+        // from the answer to its request.
         let pgs = self.pgs.changes().filter(|(_, before, now)| {
             before
                 .zip(*now)
                 .is_none_or(|(before, now)| before.config.epoch != now.config.epoch || before.forced != now.forced)
         });
         changes.extend(pgs.filter_map(|(_, _, now)| now.cloned().map(MapChange::Pg)));
-        // A volume's mappings are part of it, and so is how its cut stands.
+        // A volume's update includes its mappings and the state of its snapshot barrier.
         let cuts = self.cuts.changes().filter_map(|(.., now)| now).flat_map(|cut| &cut.volumes);
         let volumes: BTreeSet<VolumeId> = self
             .volumes
@@ -119,7 +119,7 @@ impl State {
         changes
     }
 
-    /// Whether the running apply has adopted a catalog.
+    /// Returns whether the current command adopted a catalog.
     pub(super) fn has_adopted_catalog(&self) -> bool {
         self.config.changes().any(|(_, before, now)| match (before, now) {
             (Some(ConfigRow::Cluster(before)), Some(ConfigRow::Cluster(now))) => {

@@ -1,5 +1,5 @@
-//! Which copies get a new home, when, and what keeps one from having it: one answer for the planner (`upkeep::homes`) and
-//! for people (`pflex why`, `pflex rebuild list`).
+//! Decides which lost replicas get a new target device, when, and what prevents it. Shared by the planner
+//! (`upkeep::homes`) and by `pflex why` and `pflex rebuild list`.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -11,33 +11,34 @@ use super::{
 };
 use crate::placement::{Candidate, FaultDomain};
 
-/// What will become of a copy whose device is out of service.
+/// What will happen to a missing replica whose device is out of service or full.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Outlook {
-    /// It gets a new home with the next look of the leader.
+    /// The leader assigns a new target at its next scan.
     Due,
-    /// It would, but nothing moves now.
+    /// A new target is due, but all moves are suspended.
     Held(Hold),
-    /// It gets one in so many milliseconds, unless its device is back by then.
+    /// A new target is assigned in this many milliseconds, unless the device returns first.
     Later(u64),
-    /// Never: its SDS is in maintenance, and comes back with it.
+    /// The replica stays assigned because its SDS is in maintenance.
     Maintenance,
-    /// No device in service fails apart from the other copies of its group (I5).
+    /// No device in service is outside the fault domains of the placement group's (PG's) other replicas (I5).
     NoDomain,
-    /// Devices in service that may have it had no room lately. It gets a new home when one has.
+    /// All eligible devices recently ran out of space. A target is assigned once one has space.
     NoRoomElsewhere,
-    /// Nobody serves its group, so nobody could fill another copy.
+    /// The PG is not being served, so no primary can resync a new replica.
     Unserved,
-    /// Its device is in service and had no room lately. It gets another home when another device has.
+    /// The replica's device is in service but recently ran out of space. A new target is assigned once another device
+    /// has space.
     NoRoom,
 }
 
-/// Why nothing moves.
+/// Why all replica moves are suspended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Hold {
-    /// Where copies are is known only at its end (S19).
+    /// A recovery is in progress, and replica locations are known only when it ends (S19).
     Recovery,
-    /// A leader found so many servers silent that it doubts itself (S23): they may all be there.
+    /// The mass-failure guard triggered recently (S23): the silent servers may all be alive.
     Brake,
 }
 
@@ -50,7 +51,7 @@ impl fmt::Display for Hold {
     }
 }
 
-/// As the end of a sentence about copies on a device.
+/// Formats the end of a sentence about the replicas on a device.
 impl fmt::Display for Outlook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -70,14 +71,14 @@ impl fmt::Display for Outlook {
     }
 }
 
-/// Where the copies of a pool may go.
+/// The devices that can receive a pool's replicas.
 #[derive(Clone, Debug)]
 pub struct Places {
-    /// Its devices in service.
+    /// The pool's eligible devices in service.
     pub candidates: Vec<Candidate>,
-    /// Those among them that are given nothing now, because they had no room lately.
+    /// Candidates that receive no replicas for now, because they recently ran out of space.
     pub without_room: BTreeSet<DeviceId>,
-    /// Those with room.
+    /// The fault domains that have a candidate with space.
     domains: BTreeSet<FaultDomain>,
     all_domains: BTreeSet<FaultDomain>,
     hold: Option<Hold>,
@@ -86,7 +87,7 @@ pub struct Places {
 }
 
 impl State {
-    /// Where copies of a pool may go now.
+    /// Returns the devices that can receive a pool's replicas at `now`.
     pub fn places_of(&self, pool: PoolId, now: LogTime) -> Places {
         let candidates = self.candidates(pool);
         let brake = self.eviction_hold().filter(|hold| hold.is_recent(now)).map(|_| Hold::Brake);
@@ -105,7 +106,7 @@ impl State {
         }
     }
 
-    /// What will become of a group's copy on a device; none while that is in service, or in sync: then it has its home.
+    /// Returns what will happen to a PG's replica on `device`, or `None` if the replica needs no new target.
     pub fn outlook(&self, pg: &Pg, device: DeviceId, places: &Places) -> Option<Outlook> {
         let lost = self.devices.get(device)?;
         if lost.alive {
@@ -113,7 +114,7 @@ impl State {
             let full = missing && places.without_room.contains(&device) && !self.has_another_domain(pg, device, places);
             return full.then_some(Outlook::NoRoom);
         }
-        // One that moves is on its way out: its new home is being filled already.
+        // The source of a move already has a target that is being resynced.
         if pg.config.member(device).is_some() || pg.leaving == Some(device) {
             return None;
         }
@@ -129,7 +130,7 @@ impl State {
         } else {
             match (places.wait_ms(lost), places.hold) {
                 (0, Some(hold)) => Outlook::Held(hold),
-                // S11: as long as it may yet be chosen it keeps its place; its group's primary answers nothing so far.
+                // S11: a holder stays assigned until activation, and the primary serves nothing before that.
                 (0, None) if pg.is_complete_on(device) => Outlook::Unserved,
                 (0, None) => Outlook::Due,
                 (wait, _) => Outlook::Later(wait),
@@ -148,8 +149,9 @@ impl State {
         taken.len() < domains.len()
     }
 
-    /// What a pool needs to fill the copies that it lacks, and how many wait for that. It is said until none is missing: that
-    /// a full device is tried again after a while is no news. A copy whose device may yet be back waits for nothing else.
+    /// Returns what a pool lacks to rebuild its missing replicas, and how many replicas wait for it. The warning stays
+    /// until no replica is missing, so that retrying a full device does not clear it. Replicas within the rebuild delay
+    /// are not counted.
     pub fn no_place(&self, pool: &Pool, now: LogTime) -> Option<(NoPlace, u64)> {
         let missing = self.missing_in(pool.id)?;
         let known = pool.no_place.map(|no_place| (no_place, 0));
@@ -182,7 +184,7 @@ impl State {
 }
 
 impl NoPlace {
-    /// As what is said of a pool: why copies stay missing, and what would help.
+    /// Returns the message for the pool: why replicas stay missing, and the remedy.
     pub const fn words(self) -> &'static str {
         match self {
             Self::Domain => {
@@ -198,19 +200,19 @@ impl NoPlace {
 }
 
 impl Places {
-    /// The devices that may be given copies.
+    /// Returns the candidates that can receive replicas now.
     pub fn with_room(&self) -> Vec<Candidate> {
         let has_room = |candidate: &&Candidate| !self.without_room.contains(&candidate.device);
         self.candidates.iter().filter(has_room).copied().collect()
     }
 
-    /// Why nothing moves.
+    /// Returns why moves are suspended, if they are.
     pub const fn hold(&self) -> Option<Hold> {
         self.hold
     }
 
-    /// How long until copies on a device are given another. One of rows that do not say since when it is lost is lost
-    /// long enough, and nobody waits for one that is to be taken out for good.
+    /// Returns the remaining rebuild delay for a lost device. It is 0 for a draining device, and for rows without
+    /// `lost_at`.
     fn wait_ms(&self, lost: &Device) -> u64 {
         if lost.draining.is_some() {
             return 0;

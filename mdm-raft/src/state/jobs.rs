@@ -1,9 +1,9 @@
-//! Jobs. Rebuilds: opened when a group of a pool first lacks a copy, followed as groups become whole, finished when all are.
-//! Drains: as long as devices that are being emptied have copies. Rebalances: as long as other copies move or are planned to.
+//! Job tracking. A rebuild is open while any placement group (PG) of a pool lacks a replica, a drain while draining
+//! devices hold replicas, and a rebalance while other replica moves are running or planned.
 //!
-//! No command speaks of rebuilds and drains. `follow_jobs` runs at the end of each apply and derives everything from the
-//! groups that apply has changed, so what is recorded is what is, on every member, and progress costs no log entry of its
-//! own. Of a rebalance the planner says, beside each move it begins, how much it has not begun.
+//! No command opens or updates rebuild and drain jobs. `follow_jobs` runs at the end of each apply and derives them
+//! from the changed PGs, so they match the state on every MDM, and progress needs no log entries. For a rebalance, the
+//! planner adds the number of pending moves to each batch of moves that it starts.
 
 use std::collections::BTreeMap;
 
@@ -17,19 +17,20 @@ use super::{
     rows::cluster::ConfigRow,
 };
 
-/// Pools named one by one in an event.
+/// Maximum number of items listed individually in an event.
 const LISTED: usize = 4;
-/// Pools that have a part of an event: one that hits a thousand pools must not be a row of a hundred kilobytes.
+/// Maximum number of job parts in an event, so that a command that affects a thousand pools does not create a 100 KB
+/// row.
 const MAX_PARTS: usize = 64;
 
-/// What the running apply has done in a pool.
+/// The progress that the current command made in one pool.
 #[derive(Clone, Copy, Default)]
 struct Done {
-    /// Groups that were not whole and are now.
+    /// PGs that became fully redundant.
     mended: u64,
-    /// Groups that have left devices that are being emptied.
+    /// PGs whose last replica left the draining devices.
     drained: u64,
-    /// Groups of which another copy has moved.
+    /// PGs that completed a rebalance move.
     moved: u64,
 }
 
@@ -44,27 +45,27 @@ impl Done {
 }
 
 impl State {
-    /// Every job that is kept, by pool, the oldest first.
+    /// Returns all retained jobs, ordered by pool and then oldest first.
     pub fn all_jobs(&self) -> impl ExactSizeIterator<Item = &Job> {
         self.jobs.values()
     }
 
-    /// The jobs of a pool, the oldest first.
+    /// Returns the jobs of a pool, oldest first.
     pub fn jobs_of(&self, pool: PoolId) -> impl DoubleEndedIterator<Item = &Job> {
         self.jobs.range((pool, JobId(0))..=(pool, JobId(u64::MAX)))
     }
 
-    /// The rebuild of a pool that is not finished.
+    /// Returns the unfinished rebuild of a pool, if any.
     pub fn open_rebuild(&self, pool: PoolId) -> Option<&Job> {
         self.open_job(pool, JobKind::Rebuild)
     }
 
-    /// The job of this kind that is not finished.
+    /// Returns the unfinished job of this kind in a pool, if any.
     pub fn open_job(&self, pool: PoolId, kind: JobKind) -> Option<&Job> {
         self.jobs_of(pool).rev().find(|job| job.kind == kind).filter(|job| !job.is_finished())
     }
 
-    /// What keeps a job from going on, each reason once.
+    /// Returns the distinct reasons why a job cannot progress.
     pub fn job_waits_for(&self, job: &Job, now: LogTime) -> Vec<String> {
         let waits = match job.kind {
             JobKind::Rebuild => return self.rebuild_waits_for(job.pool, now),
@@ -79,12 +80,12 @@ impl State {
         paused.then(|| "it is paused (`pflex rebuild resume`)".to_owned())
     }
 
-    /// The copies that groups of a pool lack; none when all are whole.
+    /// Returns the missing replicas of a pool, or `None` if all its PGs are fully redundant.
     pub fn missing_in(&self, pool: PoolId) -> Option<&Missing> {
         self.sums.missing.get(&pool)
     }
 
-    /// What keeps missing copies of a pool from being filled, each once.
+    /// Returns the distinct reasons why a pool's missing replicas cannot be resynced.
     pub fn rebuild_waits_for(&self, pool: PoolId, now: LogTime) -> Vec<String> {
         let Some(missing) = self.missing_in(pool) else { return Vec::new() };
         if self.is_recovering() {
@@ -120,7 +121,7 @@ impl State {
         self.devices.get(id).is_some_and(|device| device.alive)
     }
 
-    /// The server that is gone with all its devices, or the one device.
+    /// Describes why a device cannot be resynced, naming its server if the whole server is down.
     fn out_of_service_words(&self, id: DeviceId) -> String {
         let sds = self.devices.get(id).and_then(|device| self.sds.get(device.sds));
         match sds {
@@ -132,7 +133,7 @@ impl State {
         }
     }
 
-    /// Whether a missing copy can be filled now: its device is in service and its group has a primary.
+    /// Returns `Running` if some missing replica can be resynced: its device is in service and its PG has a primary.
     fn rebuild_state(&self, missing: &Missing) -> JobState {
         let fillable = |(device, copies): (_, &super::missing::Copies)| {
             copies.served > 0 && self.devices.get(device).is_some_and(|device| device.alive)
@@ -141,7 +142,7 @@ impl State {
         if running { JobState::Running } else { JobState::Waiting }
     }
 
-    /// Groups that a job of this kind has to do with now, and whether it gets on; none: there is nothing to do.
+    /// Returns the number of PGs left for a job of this kind and its state, or `None` if there is no work.
     fn work_left(&self, pool: PoolId, kind: JobKind) -> Option<(u32, JobState)> {
         let state = |runs| if runs { JobState::Running } else { JobState::Waiting };
         match kind {
@@ -168,7 +169,7 @@ impl State {
         draining.is_some_and(|devices| pg.replicas.iter().any(|device| devices.contains(device)))
     }
 
-    /// Makes the jobs say what the running apply made of the groups and devices. `self.sums` must have followed it.
+    /// Updates the jobs from the PGs and devices that the current command changed. `self.sums` must be up to date.
     pub(super) fn follow_jobs(&mut self, now: Moment) {
         let mut hit: BTreeMap<PoolId, Done> = BTreeMap::new();
         for (PgId { pool, .. }, before, after) in self.pgs.changes() {
@@ -206,7 +207,7 @@ impl State {
         self.add_to_event(now, news);
     }
 
-    /// Opens, advances or ends a job; what there is to tell of it.
+    /// Opens, advances or finishes a job. Returns an audit event part if the job was opened or finished.
     fn follow_job(&mut self, pool: PoolId, name: &str, kind: JobKind, done: u64, now: Moment) -> Option<EventPart> {
         let part =
             |what: &str, told| EventPart { kind: format!("{kind}.{what}"), object: format!("pool {name}"), what: told };
@@ -233,15 +234,15 @@ impl State {
         }
     }
 
-    /// Devices in service to which their shares of a pool come back now.
+    /// Returns the pool's devices that are back in service after a protected maintenance and are due to be refilled.
     fn owed_in(&self, pool: PoolId) -> impl Iterator<Item = &Device> {
         let holds = self.pools.get(pool).is_some_and(|pool| pool.used) && !self.is_recovering();
         let devices = self.devices.values().filter(move |device| holds && device.pool == Some(pool));
         devices.filter(|device| device.owed && device.is_here())
     }
 
-    /// What left for a protected maintenance comes back: as many copies as shares say, so the planner is asked how many. A
-    /// rebalance that was planned without a device that has just come goes on until it has been planned with it.
+    /// Opens a rebalance to refill devices after a protected maintenance; the planner determines the number of moves. A
+    /// rebalance that was planned before such a device returned stays open until it is planned again.
     fn plan_what_is_owed(&mut self, pool: PoolId, now: Moment) {
         if self.owed_in(pool).next().is_some() && self.open_job(pool, JobKind::Rebalance).is_none() {
             self.begin_rebalance(pool, 1, now, "a protected maintenance is over");
@@ -254,14 +255,14 @@ impl State {
         }
     }
 
-    /// These devices of a pool have what was to come back to them, or are not to have it.
+    /// Clears `owed` on the pool's devices that match `which`, because their refill is complete or cancelled.
     pub(super) fn owes_nothing(&mut self, pool: PoolId, which: impl Fn(&Device) -> bool) {
         let owed = self.devices.values().filter(|device| device.owed && device.pool == Some(pool) && which(device));
         let owed: Vec<_> = owed.map(|device| device.id).collect();
         owed.into_iter().for_each(|id| self.devices.update(id, |device| device.owed = false));
     }
 
-    /// What a rebalance waits for: what its planner looks at.
+    /// Returns the reasons why a rebalance waits. These mirror the planner's conditions.
     fn balance_waits_for(&self, pool: PoolId, now: LogTime) -> Vec<String> {
         let mut waits: Vec<String> = self.places_of(pool, now).hold().iter().map(ToString::to_string).collect();
         if self.missing_in(pool).is_some() {
@@ -279,14 +280,14 @@ impl State {
         waits
     }
 
-    /// A rebalance of so many moves, which are all still to begin.
+    /// Opens a rebalance job with `planned` pending moves.
     pub(super) fn begin_rebalance(&mut self, pool: PoolId, planned: u32, opened: Moment, why: &str) {
         self.leave_alone_no_more(pool);
         let id = self.begin_job(pool, JobKind::Rebalance, (planned, JobState::Waiting), opened, why.to_owned());
         self.jobs.update((pool, id), |job| job.planned = planned);
     }
 
-    /// Its copies may be evened out by themselves again.
+    /// Re-enables automatic rebalancing of a pool.
     pub(super) fn leave_alone_no_more(&mut self, pool: PoolId) {
         if self.pools.get(pool).is_some_and(|pool| pool.left_alone) {
             self.pools.update(pool, |pool| pool.left_alone = false);
@@ -322,7 +323,8 @@ impl State {
         id
     }
 
-    /// What the command did that opened a rebuild: the first part of its event, which may be gone when somebody asks.
+    /// Returns the reason for a new job, copied from the start of the command's audit event, which may be trimmed
+    /// later.
     fn why_opened(&self, opened: Moment) -> String {
         let Some(event) = self.events.get(opened.revision) else { return String::new() };
         let mut why = match event.parts.as_slice() {
@@ -359,14 +361,14 @@ impl State {
         }
     }
 
-    /// Its pool is gone.
+    /// Removes the jobs of a deleted pool.
     fn forget_jobs(&mut self, pool: PoolId) {
         let gone: Vec<_> = self.jobs_of(pool).map(|job| (job.pool, job.id)).collect();
         gone.into_iter().for_each(|key| drop(self.jobs.remove(key)));
     }
 
-    /// Says in the command's event which jobs it began and ended: a command has one event, and a part of it for each
-    /// pool, so that whoever asks for the events of a pool finds it.
+    /// Appends the opened and finished jobs to the command's single audit event, with one part per job so that a query
+    /// for a pool's events finds it.
     fn add_to_event(&mut self, now: Moment, mut news: Vec<EventPart>) {
         if news.is_empty() || !self.events.contains(now.revision) {
             return;
@@ -383,7 +385,7 @@ impl State {
         });
     }
 
-    /// What is recorded of jobs is what the groups say.
+    /// Checks that the job records match the state of the PGs.
     pub(super) fn check_jobs(&self) -> Result<(), String> {
         for job in self.jobs.values() {
             let id = job.id;
@@ -436,14 +438,15 @@ impl State {
     }
 }
 
-/// Who is out of service, and what becomes of the copies there: the nearest first, and the longest wait of those that wait.
+/// Describes a failed server or device and what will happen to its replicas, soonest first. Only the longest delay is
+/// shown.
 fn waits_words(who: &str, outlooks: &BTreeMap<Outlook, u32>) -> String {
     let mut said = vec![who.to_owned()];
     let longest = outlooks.keys().rfind(|outlook| matches!(outlook, Outlook::Later(_)));
     for (outlook, copies) in outlooks {
         match outlook {
             Outlook::Later(_) if Some(outlook) != longest => {}
-            // Said by whom it is about.
+            // Already stated in `who`.
             Outlook::Maintenance | Outlook::NoRoom => {}
             Outlook::NoDomain | Outlook::NoRoomElsewhere if *copies == 1 => said.push(format!("{outlook} for 1 copy")),
             Outlook::NoDomain | Outlook::NoRoomElsewhere => said.push(format!("{outlook} for {copies} copies")),

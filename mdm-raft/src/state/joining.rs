@@ -1,4 +1,4 @@
-//! Who may join, by the token that it shows, and who signs for the cluster.
+//! Queries on join tokens and the cluster's certificate authorities (CAs).
 
 use pflex_common::{
     certificate::{Member, Part},
@@ -12,44 +12,44 @@ use super::{
     rows::cluster::{ConfigKey, ConfigRow},
 };
 
-/// What is wrong with a token to join with. The text is for who typed it.
+/// Why a join token was rejected. The messages are for the operator who entered the token.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum JoinFlaw {
-    /// This member knows no such token, or no longer.
+    /// This MDM does not know the token.
     #[error("the cluster does not know this token: it was deleted, or its time was over long ago")]
     Unknown,
-    /// Another process has it.
+    /// Another process has used the token.
     #[error("this token was used already, by {by}; each is for one process")]
     Used {
-        /// Who.
+        /// The component that used the token.
         by: String,
     },
-    /// It is for something else.
+    /// The token is for another component type.
     #[error("this token is for an {wanted}, and an {found} showed it")]
     OtherPart {
-        /// As what it lets in.
+        /// The type that the token admits.
         wanted: Part,
-        /// Who came.
+        /// The type that presented the token.
         found: Part,
     },
-    /// Too late.
+    /// The token has expired.
     #[error("the time of this token is over")]
     Expired,
 }
 
-/// Who shows a token.
+/// A process that presents a join token.
 #[derive(Clone, Copy, Debug)]
 pub struct Joiner<'a> {
-    /// What it shows.
+    /// The token's id and hash.
     pub token: (JoinTokenId, TokenHash),
-    /// What it is.
+    /// The process's component type.
     pub part: Part,
-    /// By which a process that asks again is known.
+    /// The public key, which identifies a retry by the same process.
     pub public_key: &'a [u8],
 }
 
 impl State {
-    /// The token that lets this process join, or has.
+    /// Returns the token if it admits this process or already has.
     ///
     /// # Errors
     /// See [`JoinFlaw`].
@@ -74,7 +74,7 @@ impl State {
         exact.or_else(|| self.wall_expiry(token.id.0, token.made_at_ms, token.until))
     }
 
-    /// Whether a member has last joined with another key than this one, as far as its join tokens are remembered.
+    /// Returns whether a member's most recent join used a different key. Only retained join tokens are considered.
     pub fn is_replaced_key(&self, member: Member, public_key: &[u8]) -> bool {
         let mut uses =
             self.join_tokens.values().filter(|token| token.part == member.part).flat_map(|token| &token.used);
@@ -102,7 +102,7 @@ impl State {
         endpoints.map(|endpoint| endpoint.host().to_owned()).collect()
     }
 
-    /// The name of a process that has a certificate; none: there is no such process, or no longer.
+    /// Returns the name of a certificate holder, or `None` if the component does not exist.
     pub fn part_name(&self, part: Part, id: u64) -> Option<String> {
         let short = u32::try_from(id).ok();
         match part {
@@ -113,46 +113,47 @@ impl State {
         }
     }
 
-    /// Whether an MDM was a member and is no more: its certificate is worth nothing until an administrator adds it again.
+    /// Returns whether an MDM was removed. Its certificate is rejected until an administrator adds it again.
     pub fn is_removed_mdm(&self, id: MdmId) -> bool {
         matches!(self.config.get(ConfigKey::RemovedMdms), Some(ConfigRow::RemovedMdms(removed)) if removed.contains(&id))
     }
 
-    /// Whether there is or was an MDM of this number.
+    /// Returns whether an MDM with this id exists or ever existed.
     pub(super) fn knows_mdm(&self, id: MdmId) -> bool {
         let name = format!("mdm{id}");
         let registered = || self.nodes.values().any(|node| node.component.kind == Kind::Mdm && node.name == name);
         self.mdm_stores().contains_key(&id) || registered()
     }
 
-    /// Whether an MDM that is no member could still come back by its certificate.
+    /// Returns whether an MDM that is not a Raft member could still rejoin with its certificate.
     pub fn may_return(&self, id: MdmId) -> bool {
         !self.authorities.is_empty() && self.knows_mdm(id) && !self.is_removed_mdm(id)
     }
 
-    /// As people are told of it.
+    /// Returns a component's type and name for messages.
     pub fn part_word(&self, part: Part, id: u64) -> String {
         self.part_name(part, id).map_or_else(|| format!("{part} #{id}, which is gone"), |name| format!("{part} {name}"))
     }
 
-    /// Whether an SDC that joined may not use volumes yet.
+    /// Returns whether `member` is an SDC that has not been approved yet.
     pub fn awaits_approval(&self, member: &Member) -> bool {
         let sdc = u32::try_from(member.id).ok().filter(|_| member.part == Part::Sdc);
         sdc.and_then(|id| self.sdcs.get(SdcId(id))).is_some_and(|sdc| !sdc.approved)
     }
 
-    /// Whom processes trust, the one that signs last.
+    /// Returns the trusted CAs, oldest first. The last one signs.
     pub fn authorities(&self) -> impl DoubleEndedIterator<Item = &Authority> {
         self.authorities.values()
     }
 
-    /// Who signs; none: the cluster has no authority of its own, or was restored from a backup, which has no keys.
+    /// Returns the signing CA and its key. `None` means that the cluster has no CA, or was restored from a backup,
+    /// which has no keys.
     pub fn signs(&self) -> Option<(&Authority, &AuthorityKey)> {
         let newest = self.authorities.values().next_back()?;
         Some((newest, self.authority_keys.get(newest.generation)?))
     }
 
-    /// Tokens that can be used still, or were used and are remembered.
+    /// Returns all retained join tokens, including used ones.
     pub fn all_join_tokens(&self) -> impl DoubleEndedIterator<Item = &JoinToken> {
         self.join_tokens.values()
     }

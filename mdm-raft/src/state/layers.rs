@@ -1,7 +1,7 @@
-//! Trees: which volumes each has, and what it lets go of when nobody has a layer any more.
+//! Volume trees: their volumes, and the release of unreferenced layers.
 //!
-//! No command does that by itself. `settle_trees` runs at the end of each apply and derives it from the volumes and
-//! cuts which that apply has changed, so that no way to delete something can forget it.
+//! No command releases layers itself. `settle_trees` does so at the end of each apply, based on the changed volumes and
+//! snapshot barriers, so that no deletion path can miss it.
 
 use std::collections::BTreeSet;
 
@@ -15,43 +15,43 @@ use super::{
     model::{Cut, CutId, Volume, VolumeTree},
 };
 
-/// Runs of numbers that a tree leaves out after a restore: the cluster may have given some out and forgotten it (S19).
-/// None gets through so many between two backups.
+/// Runs of layer numbers that a tree skips after a restore, because the lost cluster may have allocated some (S19). No
+/// tree uses this many between two backups.
 const RUNS_SKIPPED: u32 = 1_000;
 
 impl State {
-    /// A tree that has, or had, more than one layer.
+    /// Looks up a tree. Only trees that have or had more than one layer are stored.
     pub fn tree(&self, id: VtreeId) -> Option<&VolumeTree> {
         self.trees.get(id)
     }
 
-    /// All of these trees.
+    /// Returns all stored trees.
     pub fn all_trees(&self) -> impl ExactSizeIterator<Item = &VolumeTree> {
         self.trees.values()
     }
 
-    /// Whether there are rows of trees, cuts or policies, which older builds cannot read. All members know of layers
-    /// then.
+    /// Returns whether there are rows of trees, snapshot barriers or policies, which older builds cannot read. If so,
+    /// all MDMs support layers.
     pub fn has_layers(&self) -> bool {
-        // A cut has trees.
+        // An open barrier implies a tree.
         !self.trees.is_empty() || !self.policies.is_empty() || !self.known_trees.is_empty()
     }
 
-    /// Whether a pool has a volume with layers, or one is moving there.
+    /// Returns whether a pool has a volume with layers or is the target of a migration.
     pub(super) fn is_layered(&self, pool: PoolId) -> bool {
         self.sums.trees.contains_key(&pool) || self.all_moves().any(|(_, moving)| moving.to_pool == pool)
     }
 
-    /// The volumes of a tree. One that the running command makes is not among them yet.
+    /// Returns the volumes of a tree, excluding those that the current command creates.
     pub fn volumes_of_tree(&self, id: VtreeId) -> impl Iterator<Item = &Volume> {
-        // Trees and volumes share their numbers: the first volume has that of its tree.
+        // Trees and volumes share one id space: a tree's first volume has the tree's id.
         let others = self.names.trees.range((id, VolumeId(0))..=(id, VolumeId(u64::MAX)));
         let all = std::iter::once(VolumeId(id.get())).chain(others.map(|(_, volume)| *volume));
         all.filter_map(|volume| self.volumes.get(volume)).filter(move |volume| volume.vtree == id)
     }
 
-    /// The layers that somebody has: volumes as their heads, open cuts as what they close, a move as what it
-    /// copies. `over` has let go of that.
+    /// Returns the referenced layers: volume heads, layers that open barriers close, and layers that a migration
+    /// copies. The barrier `over` is ignored.
     fn layers_had(&self, id: VtreeId, over: Option<CutId>) -> BTreeSet<LayerId> {
         let cuts: BTreeSet<CutId> = self.volumes_of_tree(id).filter_map(|volume| volume.cut).collect();
         let cuts = cuts.into_iter().filter(|cut| Some(*cut) != over).filter_map(|cut| self.cuts.get(cut));
@@ -61,15 +61,15 @@ impl State {
         self.volumes_of_tree(id).map(|volume| volume.head).chain(closed).chain(copied.copied()).collect()
     }
 
-    /// The layers of a tree without those that nobody has.
+    /// Returns a tree's layers with the unreferenced ones released.
     pub(super) fn settled(&self, tree: &VolumeTree) -> Tree {
         let mut layers = tree.layers.clone();
         layers.settle(&self.layers_had(tree.id, None));
         layers
     }
 
-    /// The tree of a volume as a command may change it, without what `over` closed. A volume that never had a snapshot
-    /// gets its tree here.
+    /// Returns a working copy of a volume's tree, with the layers closed by barrier `over` released. Creates the tree
+    /// for a volume that never had a snapshot.
     pub(super) fn growing_tree(&self, volume: &Volume, over: Option<CutId>) -> VolumeTree {
         if let Some(tree) = self.trees.get(volume.vtree) {
             let mut tree = tree.clone();
@@ -77,13 +77,13 @@ impl State {
             return tree;
         }
         let mut layers = Tree::new();
-        // Each restore moves the counter as far; nothing else could.
+        // Only a restore advances the counter this far, so the quotient is the number of restores.
         let restores = u32::try_from(self.counters().cut.0 / Self::RESTORE_SKIP).unwrap_or(u32::MAX);
         skip_runs(&mut layers, RUNS_SKIPPED.saturating_mul(restores));
         VolumeTree { id: volume.vtree, pool: volume.pool, changed: Revision(0), layers, moving: None }
     }
 
-    /// Lets trees go of layers that nobody has since the running command, and forgets trees without volumes.
+    /// Releases layers that the current command left unreferenced, and removes trees without volumes.
     pub(super) fn settle_trees(&mut self, revision: Revision) {
         if self.trees.is_empty() {
             return;
@@ -112,7 +112,7 @@ impl State {
         }
     }
 
-    /// After a restore no number is given that may have been given before.
+    /// Skips layer numbers in all trees after a restore, so that none is allocated twice.
     pub(super) fn skip_layers(&mut self) {
         let trees: Vec<VtreeId> = self.trees.keys().collect();
         for id in trees {
@@ -121,7 +121,8 @@ impl State {
     }
 }
 
-/// A layer on a head, above every number that was ever given, however many lie below: the old head goes for it.
+/// Adds a layer on `head` with a number above all allocated ones. The depth limit is ignored, because the old head
+/// merges into the new layer. Returns `None` on overflow.
 pub(super) fn raise(tree: &mut Tree, head: LayerId) -> Option<LayerId> {
     let layer = LayerId(tree.runs.checked_mul(RUN)?);
     tree.runs += 1;
@@ -129,7 +130,7 @@ pub(super) fn raise(tree: &mut Tree, head: LayerId) -> Option<LayerId> {
     Some(layer)
 }
 
-/// The next layers have numbers that no lost MDM can have given out.
+/// Advances a tree's layer numbers beyond any that the lost MDMs could have allocated.
 pub(super) fn skip_after_restore(tree: &mut Tree) {
     skip_runs(tree, RUNS_SKIPPED);
 }

@@ -1,8 +1,8 @@
-//! Keeping the lineage (`model::lineage`), and what it says to others.
+//! Maintains and queries the log's history (`model::lineage`).
 //!
-//! A member of an older build applies the same commands without keeping it. It writes the position without the word that the
-//! lineage is complete, so a member that was updated, or took such a member's snapshot, begins a new one with the next
-//! leadership, and until then says nothing. So lineages of members may differ while builds do; each is true.
+//! An MDM of an older build applies the same commands without maintaining the lineage, and writes its position without
+//! `keeps_lineage`. After an upgrade, or after installing such an MDM's snapshot, an MDM reports no lineage until the
+//! next leadership starts a new one. So lineages may differ between MDMs of different builds, but each is correct.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use super::{
     rows::cluster::ConfigRow,
 };
 
-/// Leaderships kept: six weeks of them, if each lasts an hour. Of a point before them nothing can be said.
+/// Leaderships retained: six weeks' worth at one per hour. Earlier log positions cannot be verified.
 const MAX_LEADERSHIPS: usize = 1_024;
 
 impl State {
@@ -26,24 +26,24 @@ impl State {
         self.cluster().filter(|_| self.position().keeps_lineage).map(|cluster| &cluster.lineage)
     }
 
-    /// The newest point of the cluster's history, as watchers are told.
+    /// Returns the current log position, as sent to watchers.
     pub fn reached(&self) -> Followed {
         let leadership = self.leadership().unwrap_or_default();
         let generation = self.cluster().map(|cluster| cluster.generation).unwrap_or_default();
         Followed { generation, revision: self.revision(), leadership }
     }
 
-    /// The mark of the present leadership, once it has begun.
+    /// Returns the mark of the current leadership, once it is recorded.
     pub fn leadership(&self) -> Option<LeadershipMark> {
         Some(self.newest_leadership()?.mark)
     }
 
-    /// The mark of the leadership that a revision belongs to, if that is known.
+    /// Returns the mark of the leadership that wrote `revision`, if known.
     pub fn leadership_at(&self, revision: Revision) -> Option<LeadershipMark> {
         self.lineage()?.leadership_at(revision)
     }
 
-    /// Whether the history has what somebody followed.
+    /// Compares a caller's log position with this MDM's history.
     pub fn judge_followed(&self, point: &Followed) -> Verdict {
         // A member that has just started may not have applied anything yet.
         let Some(cluster) = self.cluster() else { return Verdict::Behind };
@@ -51,17 +51,18 @@ impl State {
         self.lineage().unwrap_or(&nothing).judge(cluster.generation, self.revision(), point)
     }
 
-    /// The present leadership, once it has begun.
+    /// Returns the current leadership, once it is recorded.
     pub fn newest_leadership(&self) -> Option<Leadership> {
         self.lineage()?.leaderships.last().copied()
     }
 
-    /// The last volume id that was given out, and which ids up to it are neither alive nor deleted; none if that is not known.
+    /// Returns the last allocated volume id and the id ranges that are neither live nor known to be deleted, or `None`
+    /// without a lineage.
     pub fn accounts_of_volumes(&self) -> Option<(VolumeId, &[(VolumeId, VolumeId)])> {
         Some((self.counters().volume, &self.lineage()?.unaccounted))
     }
 
-    /// Notes a new leadership. Said again it changes nothing.
+    /// Records a new leadership. Idempotent.
     pub(super) fn note_leadership(&mut self, from: Revision, mark: LeadershipMark) {
         let Some(cluster) = self.cluster().cloned() else { return };
         let mut lineage = match self.position().keeps_lineage {
@@ -77,8 +78,8 @@ impl State {
         self.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
     }
 
-    /// What a restored cluster knows of volumes: as much as the backup, whose last id was `last`, and nothing of those that came
-    /// after it.
+    /// Returns the lineage of a restored cluster, in which all volume ids after the backup's `last` are unaccounted
+    /// for.
     pub(super) fn lineage_after_restore(&self, last: VolumeId) -> Lineage {
         let unaccounted = match self.lineage() {
             Some(lineage) => {
@@ -90,13 +91,13 @@ impl State {
         Lineage { leaderships: Vec::new(), unaccounted }
     }
 
-    /// These trees are known again after a restore, so servers may free their chunks once they are deleted.
+    /// Marks trees as known again after a restore, so that servers may free their chunks once they are deleted.
     pub(super) fn account_for(&mut self, trees: &BTreeSet<VtreeId>) {
         let ids = trees.iter().map(|tree| (VolumeId(tree.get()), VolumeId(tree.get())));
         self.update_unaccounted(ids.collect(), Vec::new());
     }
 
-    /// From now on the ids in `accounted` are alive or deleted, and nothing is known of those in `unknown`.
+    /// Marks the ids in `accounted` as live or deleted, and those in `unknown` as unaccounted for.
     pub(super) fn update_unaccounted(&mut self, mut accounted: Vec<IdRange>, mut unknown: Vec<IdRange>) {
         let Some(mut cluster) = self.cluster().cloned() else { return };
         unknown.retain(|(first, last)| first <= last);
@@ -107,7 +108,7 @@ impl State {
         self.config.put(ConfigRow::Cluster(cluster));
     }
 
-    /// Every id that was given out and is not alive, from one to another.
+    /// Returns the inclusive ranges of allocated volume ids that have no volume.
     fn missing_volumes(&self) -> Vec<(VolumeId, VolumeId)> {
         let (mut missing, mut next) = (Vec::new(), VolumeId(1));
         for id in self.volumes.keys().chain([self.counters().volume.next()]) {

@@ -1,7 +1,7 @@
-//! The copies that a pool's placement groups lack: replicas that are not in sync. Derived from the groups, never stored.
+//! Missing replicas: assigned replicas that are not in sync. Derived from the placement groups (PGs), never stored.
 //!
-//! A group is whole when each of its replicas is in sync, whether alive or not: a copy that is merely away, and the only
-//! one, has nothing to be filled from. Only rows of groups decide, so an apply costs what it changes.
+//! A PG is fully redundant ("whole") when all its replicas are in sync, alive or not: a sole replica that is down has
+//! no source to resync from. The counts depend only on PG rows, so an apply costs time in proportion to its changes.
 
 use std::collections::BTreeMap;
 
@@ -9,33 +9,34 @@ use pflex_proto::ids::{DeviceId, PoolId};
 
 use super::model::Pg;
 
-/// Of one pool that lacks any.
+/// The missing replicas of one pool.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Missing {
-    /// Groups that lack one or more.
+    /// Number of PGs that lack at least one replica.
     pub groups: u32,
-    /// By the device they belong on.
+    /// Missing replicas by assigned device.
     pub copies: BTreeMap<DeviceId, Copies>,
 }
 
-/// Missing copies on one device.
+/// Counts of missing replicas on one device.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Copies {
-    /// All of them.
+    /// All missing replicas.
     pub all: u32,
-    /// Those whose group has a primary, which could fill them.
+    /// Those whose PG has a primary that could resync them.
     pub served: u32,
 }
 
 impl Copies {
-    /// Those whose group has none.
+    /// Returns the number of missing replicas whose PG has no primary.
     pub(super) fn unserved(self) -> u64 {
         u64::from(self.all - self.served)
     }
 }
 
 impl Pg {
-    /// The replicas that are not in sync. Of a copy that moves one place counts: the new one, once the old one is lost.
+    /// Returns the replicas that are not in sync. During a move only the target counts, and only once the source is out
+    /// of sync.
     pub(super) fn missing(&self) -> impl Iterator<Item = DeviceId> {
         let has = |device: DeviceId| self.config.member(device).is_some();
         let stands_in = self.newcomer().filter(|_| self.leaving.is_some_and(has));
@@ -43,19 +44,19 @@ impl Pg {
         self.replicas.iter().copied().filter(counts).filter(move |device| !has(*device))
     }
 
-    /// Whether none is missing.
+    /// Returns whether no replica is missing.
     pub fn is_whole(&self) -> bool {
         self.missing().next().is_none()
     }
 }
 
 impl Missing {
-    /// How many copies are missing.
+    /// Returns the number of missing replicas.
     pub fn total(&self) -> u64 {
         self.copies.values().map(|copies| u64::from(copies.all)).sum()
     }
 
-    /// A group was as `before` and is as `now`.
+    /// Updates the counts for a PG that changed from `before` to `now`.
     pub(super) fn follow(pools: &mut BTreeMap<PoolId, Self>, before: Option<&Pg>, now: Option<&Pg>) {
         for pg in now.into_iter().filter(|pg| !pg.is_whole()) {
             let pool = pools.entry(pg.id.pool).or_default();
@@ -77,7 +78,7 @@ impl Missing {
                     pool.copies.remove(&device);
                 }
             }
-            // Nothing is no entry, so that equal sums are equal maps.
+            // Remove empty entries, so that equal counts compare as equal maps.
             if pool.groups == 0 {
                 pools.remove(&pg.id.pool);
             }

@@ -1,10 +1,10 @@
-//! Copies that move from one living device to another, and devices that are being emptied (drained).
+//! Replica moves between live devices, and draining devices.
 //!
-//! While a copy moves its group has one place more than copies: `leaving` names the one that goes, the last one is where it
-//! goes. The newcomer is filled and proposed like any joiner (S3); with the command that accepts it the old copy leaves, so
-//! at no moment does the group have fewer in-sync copies than before. Until then the old copy is a full member, dead or
-//! alive: if its device is lost the newcomer is filled all the same, and if that comes back first nothing was lost. A
-//! newcomer that dies ends its move at once.
+//! During a move a placement group (PG) has one extra replica: `leaving` is the source and the last of `replicas` is
+//! the target (the "newcomer"). The target is resynced and proposed like any joining replica (S3). The command that
+//! accepts it also removes the source, so the PG never has fewer in-sync replicas than before. Until then the source is
+//! a full member, alive or not: if it fails the resync continues, and if it returns first nothing is lost. If the
+//! target fails, the move is cancelled at once.
 
 use std::fmt;
 
@@ -15,14 +15,14 @@ use super::{
     model::{Device, Pg},
 };
 
-/// The places of a group's copies.
+/// The replica assignment of a PG.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Homes {
     pub(super) replicas: Vec<DeviceId>,
     pub(super) leaving: Option<DeviceId>,
 }
 
-/// At rest.
+/// An assignment without a move.
 impl From<Vec<DeviceId>> for Homes {
     fn from(replicas: Vec<DeviceId>) -> Self {
         Self { replicas, leaving: None }
@@ -30,17 +30,17 @@ impl From<Vec<DeviceId>> for Homes {
 }
 
 impl Pg {
-    /// How many copies it is to have.
+    /// Returns the intended replica count, not counting the extra replica of a move.
     pub fn copies(&self) -> usize {
         self.replicas.len() - usize::from(self.leaving.is_some())
     }
 
-    /// Where the copy goes that moves.
+    /// Returns the target device of the move in progress, if any.
     pub fn newcomer(&self) -> Option<DeviceId> {
         self.leaving.and(self.replicas.last().copied())
     }
 
-    /// Where its copies are when nothing moves any more.
+    /// Returns the replica devices as they will be after the move.
     pub fn places(&self) -> impl Iterator<Item = DeviceId> {
         self.replicas.iter().copied().filter(|device| Some(*device) != self.leaving)
     }
@@ -49,8 +49,8 @@ impl Pg {
         Homes { replicas: self.replicas.clone(), leaving: self.leaving }
     }
 
-    /// Without its move. One whose newcomer has everything goes on: it is a copy like the others, and if it is lost now, it
-    /// may yet be the one to be chosen (S11).
+    /// Returns the assignment with the move cancelled. A target that has all acknowledged writes is kept, because it
+    /// can still be chosen as primary even if it is down (S11).
     pub(super) fn called_off(&self) -> Homes {
         let Some(newcomer) = self.newcomer() else { return self.homes() };
         if self.is_complete_on(newcomer) {
@@ -63,31 +63,31 @@ impl Pg {
         self.replicas.iter().copied().filter(|device| *device != newcomer).collect::<Vec<_>>().into()
     }
 
-    /// After its move, if these copies in sync let the old one go: all that there are to be are there without it.
+    /// Returns the assignment after the move if `in_sync` is complete without the source, and `None` otherwise.
     pub(super) fn arrived(&self, in_sync: &[Member]) -> Option<Homes> {
         let (leaving, newcomer) = (self.leaving?, self.newcomer()?);
         let has = |device| in_sync.iter().any(|member| member.device == device);
-        // Whether the old one is itself in sync says nothing: while another copy is missing it keeps its place.
+        // The source's own state is irrelevant: it stays assigned while any other replica is missing.
         let others = in_sync.iter().filter(|member| member.device != leaving).count();
         let over = has(newcomer) && others >= self.copies();
         over.then(|| self.places().collect::<Vec<_>>().into())
     }
 }
 
-/// What keeps the copy on a device that is being emptied from moving now.
+/// Why a replica on a draining device cannot move now.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stuck {
-    /// Nothing moves.
+    /// All moves are suspended.
     Held(Hold),
-    /// Nobody serves its group.
+    /// The PG has no primary.
     Unserved,
-    /// Copies that are missing come first.
+    /// The PG lacks a replica, which is rebuilt first.
     Degraded,
-    /// Its SDS is in maintenance.
+    /// The device's SDS is in maintenance.
     Maintenance,
-    /// No device in service that may have it fails apart from the other copies of its group (I5).
+    /// No eligible device is outside the fault domains of the PG's other replicas (I5).
     NoDomain,
-    /// Its device is out of service: what is lost gets another home in its own way.
+    /// The device is out of service, so the replica is replaced by a rebuild instead.
     Lost,
 }
 
@@ -105,34 +105,34 @@ impl fmt::Display for Stuck {
 }
 
 impl State {
-    /// Whether a device is being emptied, or is empty because of that: it gets no copies.
+    /// Returns whether a device is draining or drained, and so receives no replicas.
     pub fn is_draining(&self, id: DeviceId) -> bool {
         self.devices.get(id).is_some_and(|device| device.draining.is_some())
     }
 
-    /// Whether all devices of an SDS are being emptied; `false` for one without any.
+    /// Returns whether all devices of an SDS are draining; `false` if it has none.
     pub fn is_sds_draining(&self, id: SdsId) -> bool {
         let mut devices = self.devices_of(id).peekable();
         devices.peek().is_some() && devices.all(|device| device.draining.is_some())
     }
 
-    /// How many copies a device has a place for, those that come and those that go included.
+    /// Returns the number of replicas assigned to a device, including move sources and targets.
     pub fn copies_on(&self, id: DeviceId) -> usize {
         self.pgs.values().filter(|pg| pg.replicas.contains(&id)).count()
     }
 
-    /// The devices of a pool that are being emptied.
+    /// Returns the draining devices of a pool.
     pub fn draining_in(&self, pool: PoolId) -> impl Iterator<Item = &Device> {
         let devices = self.sums.draining.get(&pool).into_iter().flatten();
         devices.filter_map(|id| self.devices.get(*id))
     }
 
-    /// Groups of a pool with a copy on its way, by the device that it leaves.
+    /// Returns the number of PGs with a move in progress in a pool, by source device.
     pub fn moving_in(&self, pool: PoolId) -> impl Iterator<Item = (DeviceId, u32)> {
         self.sums.moving.get(&pool).into_iter().flatten().map(|(device, groups)| (*device, *groups))
     }
 
-    /// Why the copy of a group on a device cannot move now; none: it can, or is on its way.
+    /// Returns why a PG's replica on `device` cannot move now, or `None` if it can or is already moving.
     pub fn stuck(&self, pg: &Pg, device: &Device, places: &Places) -> Option<Stuck> {
         if pg.leaving == Some(device.id) {
             return None;
@@ -155,7 +155,7 @@ impl State {
         })
     }
 
-    /// What copies on devices of a pool that are being emptied wait for, each reason once.
+    /// Returns the distinct reasons why replicas on a pool's draining devices cannot move.
     pub(super) fn drain_waits_for(&self, pool: PoolId, places: &Places) -> Vec<String> {
         let mut reasons = std::collections::BTreeMap::<Stuck, u32>::new();
         for device in self.draining_in(pool) {

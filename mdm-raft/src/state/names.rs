@@ -6,7 +6,7 @@ use pflex_proto::ids::{DeviceId, DeviceUuid, DomainId, FaultSetId, PoolId, SdcId
 
 use super::{State, model::Volume};
 
-/// Which object has a name. Names are unique per kind in the whole cluster.
+/// Indexes from name to id. Names are unique per kind in the whole cluster.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Names {
     pub(super) domains: BTreeMap<String, DomainId>,
@@ -16,12 +16,12 @@ pub(super) struct Names {
     pub(super) sdcs: BTreeMap<String, SdcId>,
     pub(super) volumes: BTreeMap<String, VolumeId>,
     pub(super) devices: BTreeMap<DeviceUuid, DeviceId>,
-    /// The volumes of each tree, but for the one that has its number: most trees have no other.
+    /// The volumes of each tree, except the one that shares the tree's id. Most trees have no others.
     pub(super) trees: BTreeSet<(VtreeId, VolumeId)>,
 }
 
 impl Names {
-    /// From the whole tables.
+    /// Builds the indexes from the full tables.
     pub(super) fn of(state: &State) -> Self {
         Self {
             domains: state.domains.values().map(|row| (row.name.clone(), row.id)).collect(),
@@ -35,7 +35,7 @@ impl Names {
         }
     }
 
-    /// What is called after a volume: its snapshots, with their whole names, and theirs.
+    /// Returns the full names and ids of all snapshots named `VOLUME@...`, including snapshots of snapshots.
     pub(super) fn below(&self, volume: &str) -> impl Iterator<Item = (&String, &VolumeId)> {
         let prefix = format!("{volume}@");
         self.volumes.range(prefix.clone()..).take_while(move |(name, _)| name.starts_with(&prefix))
@@ -43,9 +43,10 @@ impl Names {
 }
 
 impl State {
-    /// Follows what the running apply has changed. A command never looks up a name it has just made.
+    /// Updates the indexes from the current command's changes. A command never looks up a name that it has just
+    /// created.
     pub(super) fn refresh_names(&mut self) {
-        /// Forgets the names of the rows as they were, learns those of the rows as they are.
+        /// Removes the old names of the changed rows, then inserts their new names.
         macro_rules! follow {
             ($($table:ident by $field:ident),*) => {$(
                 for (_, before, _) in self.$table.changes() {

@@ -1,8 +1,7 @@
-//! Servers that clients do not reach, though the cluster takes them for well: what is said of that, and whom it makes a worse
-//! primary.
+//! Servers that are healthy but unreachable from some clients: status messages, and input for primary placement.
 //!
-//! Only a client knows it: the server answers the leader and its peers. So it is told, and it never takes a server out of
-//! service (S23): one client's bad network card is no fault of the servers.
+//! Only the client can detect this, because the server still answers the leader and its peers. The report never takes a
+//! server out of service (S23): one client's bad network card is not a server fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +12,12 @@ use super::{
     model::{Access, Component, Kind, Sdc, Status, Unreached, Volume},
 };
 
-/// Volumes named one by one; more of them are counted.
+/// Maximum number of volumes listed by name. The rest are counted.
 const NAMED: usize = 8;
 
 impl State {
-    /// What each client does not reach. Servers that are lost are no matter of the network between the two, and what a client
-    /// said that is silent itself by now is old.
+    /// Returns each client with each server that it cannot reach. Skips servers that are down, which is no network
+    /// problem, and clients that are not ACTIVE, whose reports are stale.
     pub fn unreached(&self) -> impl Iterator<Item = (&Sdc, &Unreached)> {
         let active = self.sdcs.values().filter_map(move |sdc| {
             let health = self.health_of(Component { kind: Kind::Sdc, id: sdc.id.get() })?;
@@ -28,7 +27,7 @@ impl State {
         all.filter(move |(_, unreached)| self.sds(unreached.sds).is_some_and(|sds| sds.alive))
     }
 
-    /// That several clients may write to a volume; empty if not.
+    /// Returns a warning suffix if several clients may write to a volume, and an empty string otherwise.
     pub(super) fn writers_words(&self, volume: VolumeId) -> String {
         let writers = self.mappings_of(volume).filter(|mapping| mapping.access == Access::ReadWrite).count();
         match writers {
@@ -39,12 +38,12 @@ impl State {
         }
     }
 
-    /// Clients that have volumes and are not heard: which volumes, and what is known of the client.
+    /// Returns each client that has mapped volumes and is not ACTIVE, with descriptions of its volumes and its status.
     pub fn silent_users(&self) -> impl Iterator<Item = (&Sdc, String, String)> {
         let health = |id: SdcId| self.health_of(Component { kind: Kind::Sdc, id: id.get() });
         let silent = |id: &SdcId| health(*id).is_some_and(|health| health.status != Status::Active);
         let silent: BTreeSet<SdcId> = self.sdcs.values().map(|sdc| sdc.id).filter(silent).collect();
-        // One look at the mappings for all of them, and none when all are well: there may be millions.
+        // Scan the mappings once, and not at all if every client is healthy: there may be millions.
         let mappings = (!silent.is_empty()).then(|| self.mappings.values()).into_iter().flatten();
         let mut mapped: BTreeMap<SdcId, Vec<VolumeId>> = BTreeMap::new();
         for mapping in mappings.filter(|mapping| silent.contains(&mapping.sdc)) {
@@ -56,13 +55,13 @@ impl State {
         })
     }
 
-    /// The clients whose IO of a volume waits for a server that they do not reach.
+    /// Returns the clients whose IO to a volume is waiting for an unreachable server.
     pub(super) fn stalls_of(&self, volume: &Volume) -> impl Iterator<Item = (&Sdc, &Unreached)> {
         let id = volume.id;
         self.unreached().filter(move |(_, unreached)| unreached.volumes.contains(&id))
     }
 
-    /// That a client does not reach a server, as what is said of the client.
+    /// Describes an unreachable server, as a sentence about the client.
     pub fn unreached_words(&self, unreached: &Unreached, now: LogTime) -> String {
         let seconds = now.get().saturating_sub(unreached.since.get()) / 1_000;
         let why = if unreached.why.is_empty() { String::new() } else { format!(" ({})", unreached.why) };
@@ -76,7 +75,7 @@ impl State {
         )
     }
 
-    /// `volume a` or `volumes a, b and 3 more`; none without any that is still there.
+    /// Formats `volume a` or `volumes a, b and 3 more`. Returns `None` if none of the volumes exists.
     pub(super) fn volume_words(&self, volumes: &[VolumeId]) -> Option<String> {
         let mut names: Vec<_> =
             volumes.iter().filter_map(|id| self.volume(*id)).map(|volume| volume.name.clone()).collect();
@@ -91,7 +90,7 @@ impl State {
         }
     }
 
-    /// By server, how many clients that use a pool do not reach it, by these pairs.
+    /// Counts, per server, the clients of a pool that cannot reach it according to `pairs`.
     pub fn out_of_reach(&self, pool: PoolId, pairs: &BTreeSet<(SdcId, SdsId)>) -> BTreeMap<SdsId, usize> {
         let clients: BTreeSet<SdcId> = pairs.iter().map(|(sdc, _)| *sdc).collect();
         let is_of_pool = |volume| self.volume(volume).is_some_and(|volume| volume.pool == pool);

@@ -1,15 +1,16 @@
-//! Which copies of a group count as in sync after a restore from backup (S19). Pure.
+//! Chooses the in-sync replicas of a placement group (PG) after a restore from backup (S19). Pure.
 //!
-//! A backup is older than the configurations that followed it, so what it calls in sync may have left its group since. The
-//! devices know better: each makes a configuration durable *before* it acts in it, as primary, backup or joiner, keeps the
-//! newest one, and loses it only together with its data. From that follows:
+//! A replica that is in sync in the backup may have left its PG since. Devices have newer information: each persists a
+//! configuration *before* acting on it as primary, secondary or resync target, keeps the newest one, and loses it only
+//! together with its data. Therefore:
 //!
-//! - whoever has the newest configuration that anybody reports has every write that was acknowledged before it; it is
-//!   taken, whether it was activated or not (PacificA: a committed configuration holds all that was acknowledged);
-//! - a device that reports, and has nothing to say of a group, has no copy of it any more: it lost its data (S13), and is
-//!   not in sync, whoever names it;
-//! - a configuration whose primary reports an older one was never served (S11). Its primary took part in everything that
-//!   was served before, so whoever is in sync in a configuration at least as new as the primary's has everything, too.
+//! - the members of the newest reported configuration have every write acknowledged before it. It is chosen whether or
+//!   not it was activated (PacificA: a committed configuration holds all acknowledged writes);
+//! - a device that reports nothing for a PG has lost its replica (S13) and is not in sync, even if a configuration
+//!   names it;
+//! - a configuration whose primary reports an older one was never served (S11). That primary took part in everything
+//!   served before, so a replica that is in sync in a configuration at least as new as the primary's also has every
+//!   write.
 
 use std::collections::BTreeSet;
 
@@ -17,20 +18,22 @@ use pflex_proto::ids::{DeviceId, Member};
 
 use super::model::{GroupReports, KnownConfig};
 
-/// What the reports say of a group.
+/// The result of evaluating a PG's reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Choice {
-    /// The newest configuration that is known.
+    /// The newest known configuration.
     pub newest: KnownConfig,
-    /// Devices that reported and hold every acknowledged write. In the order of the newest configuration.
+    /// Devices that reported and hold every acknowledged write, in the order of the newest configuration.
     pub good: Vec<DeviceId>,
-    /// Members of the newest configuration that have not reported: they hold every acknowledged write, if they exist.
+    /// Members of the newest configuration that have not reported. If they still exist, they hold every acknowledged
+    /// write.
     pub silent: Vec<Member>,
-    /// Members of it that reported and have no copy any more.
+    /// Members of the newest configuration that reported and have lost their replica.
     pub emptied: Vec<Member>,
 }
 
-/// What to make of the reports; `reported` says which devices have reported all they know. None if nothing is known.
+/// Evaluates a PG's reports. `reported` says which devices have finished reporting. Returns `None` if no configuration
+/// is known.
 pub fn choose(reports: &GroupReports, reported: impl Fn(DeviceId) -> bool) -> Option<Choice> {
     let newest = reports.base.iter().chain(reports.by.values()).max_by_key(|known| known.order())?;
     let says = |device: DeviceId| reports.by.get(&device).filter(|_| reported(device));
@@ -53,16 +56,16 @@ pub fn choose(reports: &GroupReports, reported: impl Fn(DeviceId) -> bool) -> Op
     Some(Choice { newest: newest.clone(), good, silent, emptied })
 }
 
-/// Whether a device that was waited for in vain, and registers after the recovery, still counts in a group that kept its
-/// place. It does unless it knows better: that it had left, or that it lost its data.
+/// Returns whether a device that registers after the recovery is still a valid replica of a PG that kept it as a
+/// member. It is, unless its own report shows that it had left the in-sync set or lost its data.
 pub fn still_counts(reports: Option<&GroupReports>, device: DeviceId) -> bool {
     let Some(reports) = reports else { return false };
     let Some(own) = reports.by.get(&device) else { return false };
-    // An older one than was chosen: others, who knew more, named this device.
+    // If the device's configuration is older than the chosen one, the newer one named it and takes precedence.
     own.names(device) || reports.base.as_ref().is_some_and(|chosen| own.order() < chosen.order())
 }
 
-/// The devices that a configuration needs to be known.
+/// Returns all devices that a configuration refers to.
 pub fn devices_of(known: &KnownConfig) -> BTreeSet<DeviceId> {
     known.replicas.iter().copied().chain(known.in_sync.iter().map(|member| member.device)).collect()
 }

@@ -1,8 +1,8 @@
-//! The state of a backup as a new cluster's beginning (S19): nobody may take it for what was there before.
+//! Turns a backup into the initial state of a new cluster generation, which cannot be mistaken for the old one (S19).
 //!
-//! Everything handed out since the backup was made is unknown, so every counter skips far ahead: an id, an epoch, a
-//! revision of then and one of now are never the same. Nobody serves and nothing is alive until it has registered again,
-//! and groups stay closed until the operator ends the recovery.
+//! Whatever was allocated after the backup is unknown, so every counter skips far ahead and no id, epoch or revision is
+//! reused. Every server is out of service until it registers again, and placement groups stay closed until the operator
+//! ends the recovery.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +20,14 @@ use super::{
 };
 use crate::command::CATALOG_VERSION;
 
-/// More than any cluster counts in its life: a million a second for twelve days.
+/// The skip for 64-bit counters. It exceeds any cluster's lifetime count: a million per second for twelve days.
 const SKIP: u64 = 1 << 40;
-/// More than any cluster applies, so wall-clock seconds times this are ahead of every earlier restore.
+/// Exceeds any cluster's command rate, so wall-clock seconds times this value are ahead of every earlier restore.
 const COMMANDS_PER_SECOND: u64 = 1 << 20;
-/// For ids of 32 bits: 16 million is far above each limit, and leaves room for 255 restores.
+/// The skip for 32-bit ids. 16 million is far above every limit and leaves room for 255 restores.
 const SKIP_SHORT: u32 = 1 << 24;
 
-/// Why rows are no state to begin with.
+/// Why a backup cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// A row is not readable.
@@ -36,35 +36,35 @@ pub enum RestoreError {
     /// The state contradicts itself.
     #[error("its rows contradict one another: {0}")]
     Inconsistent(String),
-    /// The first command is missing.
+    /// The backup has no bootstrap record.
     #[error("it is of a cluster that never began")]
     NotBootstrapped,
-    /// After 255 restores.
+    /// An id space is exhausted, which takes 255 restores.
     #[error("an id space is used up")]
     UsedUp,
 }
 
-/// The beginning of the restored cluster.
+/// The initial state of a restored cluster.
 #[derive(Debug)]
 pub struct RestoredState {
-    /// Its state.
+    /// The restored state.
     pub state: State,
-    /// The revision it begins at.
+    /// The initial revision.
     pub revision: Revision,
-    /// The log time it begins at.
+    /// The initial log time.
     pub log_time: LogTime,
-    /// Its generation.
+    /// The new cluster generation.
     pub generation: ClusterGeneration,
 }
 
 impl State {
-    /// What a counter of 64 bits skips: the caller moves term and index of the log as far.
+    /// The skip for 64-bit counters. The caller advances the Raft term and index by the same amount.
     pub const RESTORE_SKIP: u64 = SKIP;
-    /// What an id of 32 bits skips.
+    /// The skip for 32-bit ids.
     pub(super) const RESTORE_SKIP_SHORT: u32 = SKIP_SHORT;
 
-    /// The state of a backup's rows, made the beginning of a new cluster. `wall_seconds` makes the generations of two
-    /// restores differ, `secret` is fresh.
+    /// Builds the initial state of a new cluster generation from a backup's rows. `wall_seconds` makes the generations
+    /// of two restores differ, and `secret` must be fresh.
     ///
     /// # Errors
     /// See [`RestoreError`].
@@ -76,8 +76,8 @@ impl State {
         Self::begin_recovery(Self::load(rows)?, wall_seconds, secret, false)
     }
 
-    /// The beginning of a cluster that has no backup, and gets its state from the catalogs of its servers. It trusts the
-    /// certificates of `authorities`, and with `closed` only callers that it knows.
+    /// Builds the initial state of a cluster that has no backup and is rebuilt from its servers' catalogs. The cluster
+    /// trusts the CAs in `authorities`, and requires authentication if `closed`.
     ///
     /// # Errors
     /// See [`RestoreError`].
@@ -102,12 +102,14 @@ impl State {
         without_backup: bool,
     ) -> Result<RestoredState, RestoreError> {
         let cluster = state.cluster().cloned().ok_or(RestoreError::NotBootstrapped)?;
-        // Two restores of one backup must not have one generation.
+        // Two restores of the same backup must get different generations.
         let generation = ClusterGeneration(wall_seconds.max(cluster.generation.get() + 1));
         let before = state.position();
-        // An earlier restore, of this backup or of none, may have gone beyond the backup's numbers by more than a skip.
+        // An earlier restore, from this backup or without one, may have exceeded the backup's counters by more than one
+        // skip.
         let floor = wall_seconds.saturating_mul(COMMANDS_PER_SECOND);
-        // A backup from after such a restore follows the clock already. Another skip would put it ahead of the next restore.
+        // A backup taken after such a restore is already clock-based. Another skip would put it ahead of the next
+        // restore.
         let follows_clock = cluster.catalogs.is_some() && before.revision.get() < floor;
         let revision = Revision(if follows_clock { floor } else { floor.max(before.revision.get() + SKIP) });
         let position =
@@ -131,7 +133,7 @@ impl State {
             recovering: true,
             devices_of_backup,
             volumes_unnamed: false,
-            // A backup without devices may be of an empty cluster that was started in the place of the lost one.
+            // A backup without devices may come from an empty cluster that was started in place of the lost one.
             revision_of_backup: if last_device.get() == 0 { Revision(0) } else { before.revision },
             catalogs: Some(CatalogRecovery { last_server, without_backup }),
             lineage,
@@ -155,7 +157,7 @@ impl State {
         state.refresh_names();
         state.settle_trees(position.revision);
         state.refresh_sums();
-        // Nobody serves: open rebuilds wait.
+        // No placement group has a primary, so open rebuilds become waiting.
         let (revision, at, wall_ms) = (position.revision, position.log_time, wall_seconds.saturating_mul(1_000));
         state.follow_jobs(Moment { revision, at, wall_ms });
         state.check().map_err(RestoreError::Inconsistent)?;
@@ -182,7 +184,7 @@ impl State {
         for id in pgs {
             self.pgs.update(id, |pg| {
                 pg.config.epoch = Epoch(pg.config.epoch.get() + SKIP);
-                // No id of after the backup comes again: a client may still name it in a FLUSH (S14).
+                // Never reuse a volatility id from after the backup: a client may still send it in a FLUSH (S14).
                 pg.config.volatility = VolatilityId(pg.config.volatility.get() + SKIP);
                 pg.config.primary = None;
                 pg.forgot.clear();
@@ -199,7 +201,8 @@ impl State {
         Ok(())
     }
 
-    /// Their servers know nothing of them any more, and the layers that they closed are parts of the next ones.
+    /// Drops all open snapshot barriers and migrations, for which servers keep no state. Their closed layers merge into
+    /// the next ones.
     fn give_up_cuts(&mut self) {
         let moving: Vec<_> = self.all_moves().map(|(tree, _)| tree.id).collect();
         moving.into_iter().for_each(|tree| self.drop_move(tree));
@@ -227,7 +230,7 @@ impl State {
                 sds.registration.iter_mut().for_each(|registration| registration.process = ProcessId::default());
             });
         }
-        // An SDC that runs on registers again, too: nobody else is given its tokens meanwhile.
+        // A running SDC must register again too, and no process gets its tokens until then.
         let sdcs: Vec<_> = self.sdcs.values().map(|sdc| sdc.id).collect();
         for id in sdcs {
             self.sdcs.update(id, |sdc| {
@@ -236,7 +239,8 @@ impl State {
         }
     }
 
-    /// Devices name the volumes of which they have chunks. A volume without any may have been deleted after the backup.
+    /// Marks all volumes as awaiting data reports. A volume for which no device has chunks may have been deleted after
+    /// the backup.
     fn seek_data_of_volumes(&mut self) {
         let volumes: Vec<_> = self.volumes.keys().collect();
         for id in volumes {
@@ -244,7 +248,7 @@ impl State {
         }
     }
 
-    /// Before epochs skip ahead: the configurations of the backup, to be compared with what devices report.
+    /// Saves the backup's configurations as the baseline for device reports. Must run before epochs skip ahead.
     fn note_what_the_backup_knows(&mut self, generation: ClusterGeneration) {
         let before: Vec<_> = self.group_reports.values().map(|row| row.pg).collect();
         before.into_iter().for_each(|pg| drop(self.group_reports.remove(pg)));
@@ -265,7 +269,8 @@ impl State {
         }
     }
 
-    /// Sessions of before know nothing of what is lost (S17); the MDMs of before are no members of the new group.
+    /// Drops client sessions, whose later outcomes are lost (S17), and the old MDMs, which are not in the new Raft
+    /// group.
     fn forget_clients_and_mdms(&mut self) {
         let sessions: Vec<_> = self.sessions.values().map(|session| session.client).collect();
         sessions.into_iter().for_each(|client| drop(self.sessions.remove(client)));
@@ -277,7 +282,7 @@ impl State {
             self.forget_component(component);
         }
         self.config.put(ConfigRow::MdmStores(MdmStores::new()));
-        // The new group gives their numbers out again.
+        // The new Raft group reuses MDM ids.
         self.config.remove(ConfigKey::RemovedMdms);
     }
 }

@@ -12,7 +12,7 @@ macro_rules! tables {
             /// Every table.
             pub const ALL: &'static [Self] = &[$(Self::$table),*];
 
-            /// The column family. Part of the format: never renamed.
+            /// Returns the column family name, which is part of the on-disk format and must never change.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$table => $name,)*
@@ -47,11 +47,11 @@ tables! {
     ClusterNodes = "cluster_nodes",
     /// The last registrations of every component.
     RegistrationHistory = "registration_history",
-    /// The machines of components.
+    /// Host information of components.
     NodeMetadata = "node_metadata",
-    /// Samples of how components reported.
+    /// Samples of heartbeat statistics.
     HeartbeatLog = "heartbeat_log",
-    /// Samples of sums over the cluster.
+    /// Samples of cluster-wide metrics.
     ClusterMetrics = "cluster_metrics",
     /// ACTIVE, STALE or DOWN, per component.
     ComponentHealth = "component_health",
@@ -59,31 +59,31 @@ tables! {
     Replicas = "replicas",
     /// Volumes.
     Volumes = "volumes",
-    /// Trees of volumes with several layers, and cuts: see `rows::layers`.
+    /// Volume trees and snapshot barriers: see `rows::layers`.
     Snapshots = "snapshots",
-    /// Pools with copies that are not in sync, and how far filling them is.
+    /// Rebuild, drain and rebalance jobs.
     RebuildJobs = "rebuild_jobs",
     /// Which SDC may use which volume.
     VolumeMappings = "volume_mappings",
     /// Issued tokens and their use.
     IoTokens = "io_tokens",
-    /// Tokens that SDSs refused, by who sent them.
+    /// Counts of tokens that SDSs rejected, by source.
     BadTokens = "bad_tokens",
-    /// The newest changes, with who and why.
+    /// The most recent audit events.
     Events = "events",
-    /// What was known of placement groups before a restore, as devices report it.
+    /// Placement group configurations that devices report after a restore.
     GroupReports = "group_reports",
-    /// People who may log in.
+    /// User accounts.
     Users = "users",
-    /// Hashes of their passwords.
+    /// Password hashes.
     Passwords = "passwords",
-    /// What stands for them in calls: sessions, keys, and codes to log in with.
+    /// Login sessions, API keys and one-time login codes.
     Credentials = "credentials",
-    /// Certificates of the authorities by which the cluster's processes are known.
+    /// Certificates of the cluster's certificate authorities (CAs).
     Authorities = "authorities",
-    /// What signs for them.
+    /// Private keys of the CAs.
     AuthorityKeys = "authority_keys",
-    /// Each lets one process join.
+    /// Single-use join tokens.
     JoinTokens = "join_tokens",
 }
 
@@ -92,13 +92,13 @@ tables! {
 pub struct RowChange {
     /// The table.
     pub table: Table,
-    /// Big-endian, so that the store's order is the ids'.
+    /// The key, big-endian so that the store sorts by id.
     pub key: Vec<u8>,
     /// Format byte and protobuf.
     pub value: Option<Vec<u8>>,
 }
 
-/// Without the value: rows hold secrets (I7).
+/// Omits the value, because rows hold secrets (I7).
 impl std::fmt::Debug for RowChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RowChange")

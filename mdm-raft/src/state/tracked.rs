@@ -1,5 +1,5 @@
-//! A table in memory that remembers what the running apply has changed in it, so that rows, events and step checks all
-//! come from the same place and none can be forgotten.
+//! An in-memory table that tracks the changes of the current apply. Stored rows, events and transition checks all
+//! derive from this one record, so none can miss a change.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -57,12 +57,12 @@ impl<R: Row> Tracked<R> {
         self.rows.range(keys).map(|(_, row)| row)
     }
 
-    /// How many rows.
+    /// Returns the number of rows.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the table has no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
@@ -93,7 +93,7 @@ impl<R: Row> Tracked<R> {
         self.before.entry(key).or_insert_with(|| self.rows.get(&key).cloned());
     }
 
-    /// What this apply has really changed: key, row before, row now.
+    /// Returns the rows that the current apply changed, as key, old row and new row. Writes without effect are omitted.
     pub(super) fn changes(&self) -> impl Iterator<Item = (R::Key, Option<&R>, Option<&R>)> {
         self.before
             .iter()
@@ -101,7 +101,7 @@ impl<R: Row> Tracked<R> {
             .filter(|(_, before, now)| before != now)
     }
 
-    /// Hands the changes to the store and forgets them.
+    /// Appends the encoded changes to `into` and resets the tracking.
     pub(super) fn drain(&mut self, into: &mut Vec<RowChange>) {
         into.extend(self.changes().map(|(key, _, now)| RowChange {
             table: R::TABLE,
@@ -111,14 +111,14 @@ impl<R: Row> Tracked<R> {
         self.before.clear();
     }
 
-    /// Puts in a row read from the store.
+    /// Inserts a row read from the store, without tracking it as a change.
     pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
         let row = R::decode(key, value)?;
         self.rows.insert(row.key(), row);
         Ok(())
     }
 
-    /// Every row as the store has it.
+    /// Returns all rows in their stored encoding.
     pub(super) fn dump(&self) -> impl Iterator<Item = (Table, Box<[u8]>, Box<[u8]>)> {
         self.rows.iter().map(|(key, row)| (R::TABLE, R::encode_key(*key).into(), row.encode().into()))
     }
