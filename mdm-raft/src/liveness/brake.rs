@@ -1,9 +1,12 @@
-//! The brake on verdicts (S23): a leader that hears so few SDSs may itself be deaf. Pure, time comes in.
+//! The mass-failure guard (S23): a leader that loses most SDSs at once may itself be partitioned. Pure; time is an
+//! argument.
 //!
-//! Silence alone is braked. A refused connection is a proof of death, and a device's own words are not hearsay.
+//! Only heartbeat timeouts are held back. A refused connection is proof of death, and a device's own failure report is
+//! trusted.
 //!
-//! What one leader doubts is believed when its successor does not hear the same servers either, or when it could not hand over
-//! and they stay silent. Whoever is heard again begins anew: the next fault is another one, and is doubted like the first.
+//! Held verdicts take effect when the next leader also gets no heartbeats from those servers, or when the leadership
+//! transfer fails and they stay silent. A heartbeat resets a server's state, so its next failure is guarded like the
+//! first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,40 +15,40 @@ use std::{
 
 use pflex_proto::ids::SdsId;
 
-/// A leader that could not hand over for this long is the only one there is.
+/// A leader that cannot transfer leadership within this time acts on its own findings.
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Which SDSs fell silent lately. Those of one leadership only: a new one has heard nobody yet.
+/// Tracks the SDSs that recently stopped sending heartbeats. The state is reset with each leadership.
 #[derive(Debug, Default)]
 pub(super) struct Brake {
     silent: BTreeMap<SdsId, Instant>,
-    /// Since when verdicts are held back.
+    /// When the guard started holding verdicts.
     held: Option<Instant>,
 }
 
-/// What the brake says of the silent who were not doubted by an earlier leader.
+/// The guard's decision on timed-out SDSs that no previous leader held back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Belief {
-    /// They are lost.
+    /// Declare them down.
     Lost,
-    /// They are doubted since this look: another leader should look.
+    /// The hold starts with this scan: leadership should be transferred.
     DoubtedNow,
-    /// They still are.
+    /// The hold continues.
     Doubted,
 }
 
-/// What the leader would lose.
+/// The size of a suspected mass failure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct TooMany {
-    /// Silent within one timeout.
+    /// SDSs that went silent within one timeout.
     pub(crate) silent: usize,
-    /// All that were alive before.
+    /// SDSs that were alive before.
     pub(crate) of: usize,
 }
 
 impl Brake {
-    /// Whether the SDSs that are not heard `now`, with those lost to silence within the last `timeout`, are over half of
-    /// those that were alive before. `alive` are those the state has as alive.
+    /// Returns `Some` if the `silent` SDSs, plus those that timed out within the last `timeout`, are more than half of
+    /// those that were alive before. `alive` lists the SDSs that the state considers alive.
     pub(super) fn look(
         &mut self,
         now: Instant,
@@ -53,7 +56,7 @@ impl Brake {
         silent: &BTreeSet<SdsId>,
         alive: &BTreeSet<SdsId>,
     ) -> Option<TooMany> {
-        // One that is alive and not silent came back; one that is not alive was lost by our verdict, until it ages.
+        // Drop servers that came back. Those that this leader declared down count until `timeout` has passed.
         self.silent.retain(|sds, since| {
             silent.contains(sds) || (!alive.contains(sds) && now.saturating_duration_since(*since) < timeout)
         });
@@ -69,7 +72,7 @@ impl Brake {
         too_many
     }
 
-    /// What to make of some that are silent for the whole timeout while the last look found too many.
+    /// Decides what to do with timed-out SDSs after the last scan found a mass failure.
     pub(super) fn doubt(&mut self, now: Instant) -> Belief {
         match self.held {
             None => {
@@ -108,9 +111,9 @@ mod tests {
         let at = |ms| start + Duration::from_millis(ms);
         let mut brake = Brake::default();
         assert_eq!(brake.look(at(0), TIMEOUT, &ids([1]), &ids(1..=3)), None);
-        // The verdict on 1 is in force; now 2 falls silent.
+        // SDS 1 has been declared down; now SDS 2 goes silent.
         assert_eq!(brake.look(at(1_000), TIMEOUT, &ids([2]), &ids([2, 3])), Some(TooMany { silent: 2, of: 3 }));
-        // Much later it is another failure: 1 is no part of it.
+        // A much later failure is independent, so SDS 1 does not count.
         let mut brake = Brake::default();
         assert_eq!(brake.look(at(0), TIMEOUT, &ids([1]), &ids(1..=3)), None);
         assert_eq!(brake.look(at(9_000), TIMEOUT, &ids([2]), &ids([2, 3])), None);

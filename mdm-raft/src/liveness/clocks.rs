@@ -1,23 +1,23 @@
-//! Whose wall clock is off: each component's against the leader's. Pure.
+//! Detects wall clock skew between each component and the leader. Pure.
 //!
-//! No wall clock decides anything about data: log time follows the leader's monotonic clock (S17), leases and time-outs
-//! are monotonic (S6). But people read logs and events by it, so a clock that is far off is worth a word. It is judged by
-//! health reports, which say what time it was when they were sent. A report takes a while to arrive, so a clock seems to be
-//! behind by that; the report that took least of the last [`SAMPLES`] counts. Nothing makes a clock seem to be ahead.
+//! Data safety never depends on a wall clock: log time follows the leader's monotonic clock (S17), and leases and
+//! timeouts are monotonic (S6). But logs and events show wall-clock times, so a large skew deserves a warning. Skew is
+//! measured from the timestamps in health reports. Network delay makes a clock appear behind, never ahead, so the
+//! fastest of the last [`SAMPLES`] reports is used.
 
 use std::collections::VecDeque;
 
-/// Reports looked at: one that was delayed does no harm.
+/// Number of reports considered, so that a delayed one has no effect.
 const SAMPLES: usize = 3;
-/// A clock counts as right again within so many quarters of the tolerance, so that one at its edge is not told of for ever.
+/// Hysteresis: a warning clears once the skew is within this many quarters of the tolerance.
 const RIGHT_AGAIN_QUARTERS: u64 = 3;
 
-/// How far a component's clock seemed to be ahead of the leader's at its last reports, in milliseconds.
+/// The apparent skew of a component's latest reports, in milliseconds; positive if ahead of the leader.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClockSamples(VecDeque<i64>);
 
 impl ClockSamples {
-    /// A report said that it was `theirs` when the leader's clock showed `ours`.
+    /// Records a report stamped `theirs` that arrived when the leader's clock showed `ours`.
     pub(super) fn note(&mut self, theirs: u64, ours: u64) {
         let ahead = i128::from(theirs) - i128::from(ours);
         if self.0.len() == SAMPLES {
@@ -27,8 +27,8 @@ impl ClockSamples {
         self.0.push_back(ahead);
     }
 
-    /// What is to be said of it, if that is something new: how far it is ahead (or, below zero, behind), or none: it is right.
-    /// `known` is what was said last. Without a tolerance every clock is right.
+    /// Compares the skew with the last recorded value, `known`. Returns `Some(Some(ms))` for a new skew, `Some(None)`
+    /// if the clock is correct again, and `None` if nothing changed. A tolerance of 0 disables the check.
     pub(super) fn judge(&self, tolerance_ms: u64, known: Option<i64>) -> Option<Option<i64>> {
         if tolerance_ms == 0 {
             return known.map(|_| None);
@@ -52,7 +52,7 @@ mod tests {
     const TOLERANCE: u64 = 2_000;
     const NOW: u64 = 1_700_000_000_000;
 
-    /// Reports one after the other; what is said after each.
+    /// Feeds in the reports in order and returns the result after each.
     fn told(reports: &[i64]) -> Vec<Option<Option<i64>>> {
         let (mut samples, mut known) = (ClockSamples::default(), None);
         let say = |ahead: &i64| {

@@ -1,4 +1,4 @@
-//! One device as the beats of its process tell of it: whether it makes progress, and how fast it fills other copies. Pure.
+//! Per-device state derived from heartbeats: IO progress and resync rate. Pure.
 
 use std::{
     collections::BTreeSet,
@@ -13,13 +13,13 @@ use crate::state::{
     model::{DeviceFaults, ScrubFound},
 };
 
-/// Two beats nearer than this give no rate.
+/// Minimum interval between two heartbeats for computing a rate.
 const LEAST_INTERVAL_MS: u128 = 100;
 
-/// Copies that cannot be filled where they belong, because there is no room.
+/// Replicas that cannot be resynced because their device is full.
 pub(crate) type Refused = BTreeSet<(PgId, DeviceId)>;
 
-/// What a beat says of a device.
+/// The per-device part of a heartbeat.
 #[derive(Clone, Debug)]
 pub(crate) struct HeardDevice {
     pub(crate) device: DeviceId,
@@ -27,48 +27,48 @@ pub(crate) struct HeardDevice {
     pub(crate) completed_ios: u64,
     pub(crate) waiting: bool,
     pub(crate) failed: Option<String>,
-    /// Bytes that its groups' new copies may still lack, and those sent to them since its process started.
+    /// Resync bytes that may remain to be sent, and bytes sent since the process started.
     pub(crate) resync: (u64, u64),
-    /// Operations of its disk and the microseconds they took, since its process started.
+    /// Disk operations and their total latency in microseconds, since the process started.
     pub(crate) disk: (u64, u64),
-    /// What it has counted of its disk in this life.
+    /// The fault counters of this incarnation.
     pub(crate) faults: DeviceFaults,
     pub(crate) scrub: HeardScrub,
-    /// Journal groups that are durable there (S26).
+    /// Number of durable journal groups (S26).
     pub(crate) journal_groups: u64,
-    /// Copies of groups that it leads, on devices that have no room for them.
+    /// Replicas that this device, as primary, cannot resync because their devices are full.
     pub(crate) no_room: Vec<(PgId, DeviceId)>,
-    /// None of a server that does not say it.
+    /// Free space; `None` if the server does not report it.
     pub(crate) room: Option<Room>,
 }
 
-/// How far a device is with its part of a scrub.
+/// A device's progress in a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct HeardScrub {
-    /// The order it is at; 0: none.
+    /// The scrub pass that the device is working on; 0 if none.
     pub(crate) pass: u64,
     pub(crate) done: bool,
-    /// The map that this follows from: who led what then.
+    /// The map revision that determined which placement groups the device scrubs as primary.
     pub(crate) as_of: Revision,
-    /// Of this pass.
+    /// The results of this pass.
     pub(crate) found: ScrubFound,
 }
 
-/// How fast a device fills the copies of which it is primary.
+/// The resync progress of the placement groups for which a device is the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Resync {
-    /// At most this much is still to be sent.
+    /// Upper bound on the bytes still to be sent.
     pub(crate) left_bytes: u64,
-    /// Of the last beats, the newest counting most.
+    /// Exponential moving average over recent heartbeats.
     pub(crate) bytes_per_second: u64,
 }
 
-/// What is known of one device of a process.
+/// The tracked state of one device of an SDS process.
 #[derive(Debug)]
 pub(super) struct DeviceEntry {
     pub(super) incarnation: Incarnation,
     completed_ios: u64,
-    /// When it last completed something or had nothing to do.
+    /// When the device last completed an IO or was idle.
     progress: Instant,
     failed: Option<String>,
     pub(super) resync: Resync,
@@ -77,7 +77,7 @@ pub(super) struct DeviceEntry {
     pub(super) journal_groups: u64,
     pub(super) no_room: Vec<(PgId, DeviceId)>,
     pub(super) room: Option<Room>,
-    /// Bytes sent as of the last beat, and when that was.
+    /// Resync bytes sent as of the last rate sample, and the time of that sample.
     resync_sent: (u64, Instant),
     disk: (u64, u64),
 }
@@ -112,7 +112,7 @@ impl DeviceEntry {
             let rate = u128::from(sent.saturating_sub(sent_before)) * 1_000 / took_ms;
             let rate = u64::try_from(rate).unwrap_or(u64::MAX);
             let before = self.resync.bytes_per_second;
-            // A steady figure, and nothing at once when all is sent.
+            // Smooth the rate, but drop it to zero as soon as the resync is finished.
             let smooth = if before == 0 { rate } else { before / 10 * 7 + rate / 10 * 3 };
             self.resync.bytes_per_second = if left_bytes == 0 && rate == 0 { 0 } else { smooth };
             self.resync_sent = (sent, now);
@@ -131,12 +131,12 @@ impl DeviceEntry {
         Disk { incarnation: self.incarnation, ios: self.disk.0, us: self.disk.1 }
     }
 
-    /// The time until now does not count: nobody looked.
+    /// Restarts the stall timer, because the leader itself was paused.
     pub(super) const fn excused(&mut self, now: Instant) {
         self.progress = now;
     }
 
-    /// What is wrong with it, to be read after its name.
+    /// Returns why the device is unhealthy, as a phrase to follow its name, or `None` if it is healthy.
     pub(super) fn sick(&self, now: Instant, stalled_after: Duration) -> Option<String> {
         if let Some(why) = &self.failed {
             return Some(format!("failed: {why}"));

@@ -1,10 +1,10 @@
-//! Who is alive: what the leader has heard of everybody, and what follows from it (S23). Soft state: a new leader begins anew.
+//! Failure detection on the leader, based on heartbeats (S23). This is soft state: a new leader starts from scratch.
 //!
-//! Reading order: `tracker` (pure: what was heard, and what follows), `device` (the same of one device), `brake` (which
-//! verdicts wait, S23), `handle` (the tracker behind its lock), `slow` (which disks are slower than others), `reports` (the
-//! 10 s health heartbeat, apart from this), `clocks` (whose wall clock is off), `progress` and `stall` (what is stuck).
+//! Reading order: `tracker` (pure: heartbeats and verdicts per SDS), `device` (the same per device), `brake` (the
+//! mass-failure guard, S23), `handle` (the tracker behind its lock), `slow` (slow disk detection), `reports` (the
+//! separate 10 s health reports), `clocks` (wall clock skew), `progress` and `stall` (stall detection).
 //!
-//! Nothing is done about it here: `upkeep` turns what follows into commands.
+//! This module takes no action: `upkeep` turns its findings into commands.
 
 pub(crate) mod brake;
 mod clocks;

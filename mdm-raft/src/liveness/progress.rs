@@ -1,4 +1,4 @@
-//! Timers that tell slow from stuck. Pure: the time is an argument, counted from any fixed point.
+//! Timers that distinguish slow from stuck. Pure: time is an argument, measured from any fixed point.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 /// cluster keeps reaching its target; one that stands still, or crawls, does not.
 #[derive(Debug)]
 pub(crate) struct Lag<K> {
-    /// The position that each follower has to reach, and since when.
+    /// The position that each follower has to reach, and when that target was set.
     targets: BTreeMap<K, (u64, Duration)>,
 }
 
@@ -19,7 +19,8 @@ impl<K> Default for Lag<K> {
 }
 
 impl<K: Ord + Copy> Lag<K> {
-    /// Takes the positions of all followers, and returns those that are behind: position, and for how long.
+    /// Records the positions of all followers. Returns those that are behind, each with its position and how long it
+    /// has lagged.
     pub(crate) fn observe(
         &mut self,
         now: Duration,
@@ -53,7 +54,7 @@ impl<K> Default for Idle<K> {
 }
 
 impl<K: Ord + Copy> Idle<K> {
-    /// Takes the counters of all jobs that should advance, and returns for how long each has not.
+    /// Records the counters of all jobs that should advance, and returns how long each has been idle.
     pub(crate) fn observe(
         &mut self,
         now: Duration,

@@ -1,65 +1,65 @@
-//! Which disks are slow: against the other disks of their pool, over windows of ten seconds. Pure.
+//! Detects slow disks by comparing each with the other disks of its pool, over ten-second windows. Pure.
 //!
-//! A disk that is dying often answers for weeks, and ever more slowly; each write waits for the slower of its copies. What
-//! is slow is a matter of the peers: a pool of spinning disks is no alarm. Beats carry how many operations a disk has
-//! completed and how long they took together, so a window's mean costs two numbers a beat. Three windows in a row make or
-//! end a finding: one is a checkpoint.
+//! A dying disk often keeps responding for weeks, ever more slowly, and each write waits for its slowest replica.
+//! Slowness is relative, so a pool of spinning disks raises no alarm. Heartbeats carry each disk's operation count and
+//! total latency, so a window's mean costs two numbers per heartbeat. It takes three consecutive windows to raise or
+//! clear a finding, because a checkpoint can slow down a single one.
 
 use std::collections::BTreeMap;
 
 use pflex_proto::ids::{DeviceId, Incarnation, PoolId};
 
-/// Windows in a row that make a finding, or end it.
+/// Consecutive windows needed to raise or clear a finding.
 const STRIKES: i8 = 3;
-/// Windows in a row in which a slow disk did too little to be judged, or had too few peers that did more: the finding is old.
+/// A finding expires after this many consecutive windows in which the disk or its peers were too idle to compare.
 const FORGOTTEN: u16 = 60;
-/// Operations that a window must have to say anything.
+/// Minimum number of operations for a window to count.
 const LEAST_IOS: u64 = 20;
-/// Disks besides the one judged.
+/// Minimum number of other disks to compare with.
 const LEAST_PEERS: usize = 2;
-/// So many times the mean of the median peer is slow.
+/// A disk is slow if its mean latency is at least this multiple of the median of its peers' means.
 const FACTOR: u64 = 5;
-/// A mean below this is never slow: a disk of another make may be much faster.
+/// A mean latency below this is never slow, because a disk of another make may simply be much faster.
 const LEAST_US: u64 = 5_000;
 
-/// A disk as its last beat told of it.
+/// A disk's latency counters from its last heartbeat.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Disk {
     pub(super) incarnation: Incarnation,
-    /// Operations completed since its process started.
+    /// Operations completed since the SDS process started.
     pub(super) ios: u64,
-    /// Microseconds that all of them took together.
+    /// Total latency of those operations, in microseconds.
     pub(super) us: u64,
 }
 
-/// A disk as the state has it.
+/// A disk as recorded in the replicated state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Placed {
     pub(crate) pool: PoolId,
-    /// It is called slow already.
+    /// The disk is already marked slow.
     pub(crate) slow: bool,
 }
 
-/// What is to be said of a disk: why it is slow, or none: it is not any more.
+/// A change for one disk: the reason why it is slow, or `None` if it has recovered.
 pub(crate) type Finding = (DeviceId, Option<String>);
 
 #[derive(Debug)]
 struct Seen {
     at: Disk,
-    /// Windows in a row that were slow, or, below zero, were not.
+    /// Consecutive slow windows if positive, consecutive normal windows if negative.
     strikes: i8,
-    /// Windows since it was judged last.
+    /// Windows since the disk was last compared.
     unjudged: u16,
 }
 
-/// The leader's memory of windows; a new leader begins anew.
+/// The leader's per-disk window history. A new leader starts from scratch.
 #[derive(Debug, Default)]
 pub(crate) struct Slowness {
     seen: BTreeMap<DeviceId, Seen>,
 }
 
 impl Slowness {
-    /// The end of a window.
+    /// Closes a window and returns the disks that became slow or recovered.
     pub(crate) fn look(
         &mut self,
         disks: &BTreeMap<DeviceId, Disk>,
@@ -102,7 +102,7 @@ impl Slowness {
                 }
             }
         }
-        // Nobody waits for a disk that does nothing, and what it was like then says nothing of it now.
+        // Expire the findings of idle disks: they delay no IO, and their old latency is outdated.
         for (id, seen) in &mut self.seen {
             if seen.unjudged >= FORGOTTEN && placed.get(id).is_some_and(|placed| placed.slow) {
                 (seen.strikes, seen.unjudged) = (0, 0);
@@ -127,7 +127,7 @@ fn ms(us: u64) -> String {
 mod tests {
     use super::*;
 
-    /// Disks 1 to n of a pool, told of in windows.
+    /// A test pool with disks 1 to n.
     struct Pool {
         slowness: Slowness,
         disks: BTreeMap<DeviceId, Disk>,
@@ -147,7 +147,7 @@ mod tests {
             pool
         }
 
-        /// In which each disk has so many operations of so many microseconds.
+        /// Runs one window in which each disk has the given operation count and mean latency in microseconds.
         fn window(&mut self, means: &[(u64, u64)]) -> Vec<Finding> {
             for (disk, (ios, us)) in self.disks.values_mut().zip(means) {
                 (disk.ios, disk.us) = (disk.ios + ios, disk.us + ios * us);
@@ -187,7 +187,7 @@ mod tests {
         let idle = [(100, 800), (100, 900), (2, 25_000), (100, 700)];
         assert!((1..FORGOTTEN).all(|_| pool.window(&idle).is_empty()));
         assert_eq!(pool.window(&idle), [(DeviceId(3), None)], "ten minutes of nothing");
-        // A whole pool without clients.
+        // The whole pool is idle.
         let found: Vec<_> = (0..3).flat_map(|_| pool.window(&slow)).collect();
         assert_eq!(found.len(), 1, "found anew");
         assert_eq!((0..FORGOTTEN).flat_map(|_| pool.window(&[])).collect::<Vec<_>>(), [(DeviceId(3), None)]);

@@ -1,4 +1,4 @@
-//! What the leader heard from whom and what follows from it: pure, time comes in.
+//! The leader's failure detector: tracks SDS heartbeats and derives verdicts. Pure; time is an argument.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,26 +18,27 @@ use crate::state::{
     model::{DeviceFaults, Setting, Settings},
 };
 
-/// How often an SDS says that it is there.
+/// The SDS heartbeat interval.
 const BEAT: Duration = Duration::from_secs(1);
 
-/// What a beat said of resync is shown for this long.
+/// How long the statistics in a heartbeat stay valid.
 const RESYNC_GOOD: Duration = Duration::from_secs(5);
 
-/// A server whose heartbeats are dropped opens a new stream every few seconds. One that has stopped doing so is just gone.
+/// A server whose heartbeats are dropped opens a new stream every few seconds. After this long without one it is simply
+/// down.
 const REOPENS_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long who may be silent: the settings of the cluster (`pflex cluster set`).
+/// Failure detection timeouts, from the cluster settings (`pflex cluster set`).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Thresholds {
-    /// An SDS silent for this long is lost. Also the grace of a new leader, who has heard nobody yet.
+    /// Heartbeat timeout after which an SDS is declared down. Also the grace period of a new leader.
     pub(super) silence: Duration,
-    /// A broken stream and a refused connection are believed after this long: a process that merely reconnects is back.
+    /// Delay before a broken stream plus a refused connection count as death, so that a process has time to reconnect.
     pub(super) refused: Duration,
-    /// A device whose IO waits without any completing for this long is lost. By default longer than S23's second: a
+    /// A device with pending IO and no completion for this long is declared down. The default is generous, because a
     /// wrong verdict on a busy disk costs a resync.
     pub(super) stalled: Duration,
-    /// Whether a broken stream and a refused connection prove anything (S8).
+    /// Whether a broken stream plus a refused connection count as proof of death (S8).
     pub(super) proof: bool,
 }
 
@@ -53,94 +54,94 @@ impl Thresholds {
     }
 }
 
-/// A tick this late means that this process slept: what it did not hear then proves nothing.
+/// A gap this long between scans means that the leader itself was paused, so missed heartbeats prove nothing.
 const SLEPT: Duration = Duration::from_secs(1);
 
-/// A beat, checked.
+/// A validated heartbeat.
 #[derive(Clone, Debug)]
 pub(crate) struct Heard {
     pub(crate) sds: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) applied: Revision,
-    /// It verifies tokens with every generation of the secret up to this one.
+    /// The SDS can verify tokens with every generation of the secret up to this one.
     pub(crate) newest_key: KeyId,
     pub(crate) devices: Vec<HeardDevice>,
-    /// It has had no answer for so long; zero: it hears this leader.
+    /// How long the SDS has had no reply from the leader; zero if replies arrive.
     pub(crate) unanswered: Duration,
 }
 
-/// An SDS as the state has it.
+/// An SDS as recorded in the replicated state.
 #[derive(Clone, Debug)]
 pub(crate) struct Known {
     pub(crate) sds: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) alive: bool,
-    /// Groups wait for what it may still have in memory (S2).
+    /// Placement groups are waiting for unflushed writes that this SDS may still have (S2).
     pub(crate) awaited: bool,
-    /// Device, present life, in service.
+    /// Each device with its current incarnation and whether it is in service.
     pub(crate) devices: Vec<(DeviceId, Incarnation, bool)>,
-    /// It keeps failing, and is not taken back yet (S23).
+    /// The SDS is flapping and within its readmission delay (S23).
     pub(crate) kept_out: bool,
-    /// Its devices that do.
+    /// The devices that are within their readmission delay.
     pub(crate) devices_kept_out: Vec<DeviceId>,
 }
 
-/// A conclusion about one process of an SDS.
+/// A failure detection result for one SDS process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// The whole SDS is gone.
+    /// The whole SDS is down.
     Lost { sds: SdsId, process: ProcessId, proven: bool, why: String },
-    /// Only these devices are.
+    /// Only these devices are down.
     DevicesLost { sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)>, why: String },
-    /// It is heard again, with these devices.
+    /// The SDS or these devices are back.
     Returned { sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)> },
 }
 
-/// Whether a registered process lives, as far as this leader knows.
+/// Whether a registered process is alive, as far as this leader knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lives {
-    /// Its stream is open, and it was heard so long ago.
+    /// The stream is open; the value is the time since the last heartbeat.
     Yes(Duration),
-    /// This leader has not led for long enough to have heard it.
+    /// This leader has not been in office long enough to have received a heartbeat.
     NotKnownYet,
-    /// Its stream broke, or it is silent.
+    /// The stream broke or heartbeats timed out.
     No,
 }
 
-/// What follows from a look at all SDSs.
+/// The result of one scan of all SDSs.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    /// To be executed now.
+    /// Verdicts to propose now.
     pub(crate) verdicts: Vec<Verdict>,
-    /// Verdicts by silence wait, because there are too many of them.
+    /// Set while the mass-failure guard holds back timeout verdicts.
     pub(crate) held: Option<TooMany>,
-    /// They do since this look: somebody who may hear better should lead.
+    /// The hold started with this scan, so leadership should be transferred.
     pub(crate) doubts: bool,
 }
 
-/// What is known of one SDS process.
+/// The heartbeat state of one SDS process.
 #[derive(Debug)]
 struct Entry {
     process: ProcessId,
-    /// When it was last known to hear and to be heard.
+    /// When the link was last known to work in both directions.
     last_heard: Instant,
-    /// Heard in this leadership, not only known from the state.
+    /// A heartbeat arrived during this leadership.
     heard: bool,
     stream: Option<StreamId>,
-    /// When it first and last opened a stream since its last heartbeat.
+    /// When the SDS first and last opened a stream since its last heartbeat.
     opened: Option<(Instant, Instant)>,
-    /// Since when its stream is broken.
+    /// When the stream broke.
     broken: Option<Instant>,
-    /// Its control port refused a connection since then.
+    /// The control port refused a connection after the stream broke.
     refused: bool,
-    /// It said that it stops: beats that are still on their way say nothing.
+    /// The process announced its shutdown, so heartbeats still in flight are ignored.
     left: bool,
     applied: Revision,
     newest_key: KeyId,
     devices: BTreeMap<DeviceId, DeviceEntry>,
 }
 
-/// The leader's memory of who beats. Empty on other members.
+/// The heartbeat state of all SDSs. Empty on followers.
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
     entries: BTreeMap<SdsId, Entry>,
@@ -149,12 +150,12 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    /// A new leadership: nobody was heard yet, and everybody has the whole timeout.
+    /// Clears all state for a new leadership, which gives every SDS a full timeout.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// A beat arrived on a stream.
+    /// Records a heartbeat.
     pub(super) fn beat(&mut self, now: Instant, stream: StreamId, heard: &Heard) {
         let entry = self.entries.entry(heard.sds).or_insert_with(|| Entry::new(heard.process, now));
         if entry.process != heard.process {
@@ -163,7 +164,7 @@ impl Tracker {
         if entry.left {
             return;
         }
-        // Of a link that works one way only: it waits for the map and its configurations in vain, as if it were silent.
+        // On a one-way link the SDS receives no map or configurations, so it counts as silent since its last reply.
         entry.last_heard = now.checked_sub(heard.unanswered).unwrap_or(now);
         entry.heard = true;
         entry.stream = Some(stream);
@@ -178,14 +179,15 @@ impl Tracker {
         }
     }
 
-    /// A server opened a stream. That is no sign of health: only a heartbeat on it is.
+    /// Records that a server opened a stream. Only a heartbeat on the stream is a sign of health.
     pub(super) fn stream_opened(&mut self, now: Instant, sds: SdsId) {
         if let Some(entry) = self.entries.get_mut(&sds) {
             entry.opened.get_or_insert((now, now)).1 = now;
         }
     }
 
-    /// The servers that keep opening streams on which no heartbeat arrives: small packets pass, padded ones do not.
+    /// Returns the servers that keep opening streams on which no heartbeat arrives: small packets pass, padded ones do
+    /// not.
     pub(super) fn streams_without_beats(&self, now: Instant) -> Vec<SdsId> {
         let reopens = |(first, last): (Instant, Instant)| {
             last.saturating_duration_since(first) >= BEAT && now.saturating_duration_since(last) < REOPENS_WITHIN
@@ -193,7 +195,7 @@ impl Tracker {
         self.entries.iter().filter(|(_, entry)| entry.opened.is_some_and(reopens)).map(|(sds, _)| *sds).collect()
     }
 
-    /// A stream ended, for whatever reason; an older one than the present says nothing.
+    /// Records the end of a stream. Ignores a stream that a newer one has replaced.
     pub(super) fn stream_ended(&mut self, now: Instant, sds: SdsId, stream: StreamId) {
         if let Some(entry) = self.entries.get_mut(&sds).filter(|entry| entry.stream == Some(stream)) {
             entry.stream = None;
@@ -201,7 +203,7 @@ impl Tracker {
         }
     }
 
-    /// A process said that it stops.
+    /// Records that a process announced its shutdown.
     pub(super) fn left(&mut self, now: Instant, sds: SdsId, process: ProcessId) {
         let entry = self.entries.entry(sds).or_insert_with(|| Entry::new(process, now));
         if entry.process == process {
@@ -210,26 +212,26 @@ impl Tracker {
         }
     }
 
-    /// Whose control port should be tried: those whose stream is broken.
+    /// Returns the processes whose stream is broken and whose control port should be probed.
     pub(super) fn to_probe(&self) -> Vec<(SdsId, ProcessId)> {
         let broken = self.entries.iter().filter(|(_, entry)| entry.broken.is_some() && !entry.refused);
         broken.map(|(sds, entry)| (*sds, entry.process)).collect()
     }
 
-    /// The control port answered that nobody listens there.
+    /// Records that the control port refused a connection.
     pub(super) fn refused(&mut self, sds: SdsId, process: ProcessId) {
         if let Some(entry) = self.entries.get_mut(&sds).filter(|e| e.process == process && e.broken.is_some()) {
             entry.refused = true;
         }
     }
 
-    /// How long nobody has heard it, if anybody has in this leadership.
+    /// Returns the time since an SDS's last heartbeat, or `None` if there was none during this leadership.
     pub(super) fn silence(&self, now: Instant, sds: SdsId) -> Option<Duration> {
         let entry = self.entries.get(&sds).filter(|entry| entry.heard)?;
         Some(now.saturating_duration_since(entry.last_heard))
     }
 
-    /// Whether a process of an SDS lives, if one that is silent for so long does not.
+    /// Returns whether an SDS process is alive, using `silence` as the heartbeat timeout.
     pub(super) fn lives(&self, now: Instant, sds: SdsId, process: ProcessId, silence: Duration) -> Lives {
         let Some(entry) = self.entries.get(&sds).filter(|entry| entry.process == process) else {
             return Lives::NotKnownYet;
@@ -243,62 +245,63 @@ impl Tracker {
         }
     }
 
-    /// Those who beat.
+    /// Returns the entries with a recent heartbeat.
     fn heard_lately(&self, now: Instant) -> impl Iterator<Item = &Entry> {
         self.entries.values().filter(move |entry| now.saturating_duration_since(entry.last_heard) < RESYNC_GOOD)
     }
 
-    /// What the devices of those who beat say of the copies they fill.
+    /// Returns the recently reported resync progress of each device that has any.
     pub(super) fn resync(&self, now: Instant) -> BTreeMap<DeviceId, Resync> {
         let heard = self.heard_lately(now);
         let devices = heard.flat_map(|entry| &entry.devices).filter(|(_, device)| device.resync != Resync::default());
         devices.map(|(id, device)| (*id, device.resync)).collect()
     }
 
-    /// How far the journals of devices were when they were heard last, also of those that are silent since: in which life,
-    /// and how many groups.
+    /// Returns each device's last reported incarnation and number of durable journal groups, even if it has since gone
+    /// silent.
     pub(super) fn journals(&self) -> BTreeMap<DeviceId, (Incarnation, u64)> {
         let devices = self.entries.values().flat_map(|entry| &entry.devices);
         devices.map(|(id, device)| (*id, (device.incarnation, device.journal_groups))).collect()
     }
 
-    /// How fast the disks of those who beat are.
+    /// Returns the last reported latency counters of each disk.
     pub(super) fn disks(&self) -> BTreeMap<DeviceId, Disk> {
         let devices = self.entries.values().filter(|entry| entry.heard).flat_map(|entry| &entry.devices);
         devices.map(|(id, device)| (*id, device.disk())).collect()
     }
 
-    /// What the devices of those who beat say of their disks, and of the scrub.
+    /// Returns the recently reported fault counters and scrub progress of each device.
     pub(super) fn faults(&self, now: Instant) -> BTreeMap<DeviceId, (DeviceFaults, HeardScrub)> {
         let heard = self.heard_lately(now);
         let devices = heard.flat_map(|entry| &entry.devices);
         devices.map(|(id, device)| (*id, (device.faults, device.scrub))).collect()
     }
 
-    /// What room the devices of those who beat have for new data.
+    /// Returns the recently reported free space of each device.
     pub(super) fn rooms(&self, now: Instant) -> BTreeMap<DeviceId, Room> {
         let heard = self.heard_lately(now);
         heard.flat_map(|entry| &entry.devices).filter_map(|(id, device)| Some((*id, device.room?))).collect()
     }
 
-    /// The copies that those who beat cannot fill for want of room where they belong.
+    /// Returns the replicas that primaries recently failed to resync because the target device is full.
     pub(super) fn no_room(&self, now: Instant) -> Refused {
         let heard = self.heard_lately(now);
         heard.flat_map(|entry| entry.devices.values()).flat_map(|device| device.no_room.iter().copied()).collect()
     }
 
-    /// What the registered process of an SDS has in force.
+    /// Returns the map revision that an SDS process has applied, if it has sent a heartbeat.
     pub(super) fn applied(&self, sds: SdsId, process: ProcessId) -> Option<Revision> {
         self.entries.get(&sds).filter(|entry| entry.process == process && entry.heard).map(|entry| entry.applied)
     }
 
-    /// Up to which generation of the secret this process has said that it verifies, in this leadership.
+    /// Returns the newest generation of the secret that an SDS process has reported during this leadership.
     pub(super) fn newest_key(&self, sds: SdsId, process: ProcessId) -> Option<KeyId> {
         self.entries.get(&sds).filter(|entry| entry.process == process && entry.heard).map(|entry| entry.newest_key)
     }
 
-    /// What follows, given the SDSs that the state has registered. In a `second_look` the leader before this one doubted what it
-    /// heard and handed over: whoever is not heard now either is lost, of any number.
+    /// Scans the registered SDSs and returns the verdicts. `second_look` means that the previous leader triggered the
+    /// mass-failure guard and handed over: any number of SDSs that have not reached this leader either are declared
+    /// down.
     pub(crate) fn findings(
         &mut self,
         now: Instant,
@@ -314,7 +317,7 @@ impl Tracker {
         for row in known {
             let entry = self.entries.entry(row.sds).or_insert_with(|| Entry::new(row.process, now));
             if entry.process != row.process {
-                // Registered and not heard yet: its time begins now.
+                // A newly registered process gets a full timeout from now.
                 *entry = Entry::new(row.process, now);
             }
             if slept {
@@ -322,7 +325,7 @@ impl Tracker {
                 entry.devices.values_mut().for_each(|device| device.excused(now));
             }
             if row.awaited && !entry.heard && entry.silent(now, thresholds) {
-                // It ended before this leader began: there is no stream that could break.
+                // The process ended before this leadership began, so there is no stream that could break.
                 entry.broken.get_or_insert(now);
             }
             if row.alive && !entry.proven_dead(now, thresholds) {
@@ -408,20 +411,20 @@ impl Entry {
         now.saturating_duration_since(self.last_heard) >= thresholds.silence
     }
 
-    /// Beats missed that nothing but bad luck explains, though it is not lost yet. Of SDSs that fall silent together the
-    /// last has its timeout up to a beat after the first: by then the first would be judged alone.
+    /// Returns whether an SDS is close to its timeout. Servers that fail together time out up to one heartbeat interval
+    /// apart, so without this the first would be judged alone.
     fn doubtful(&self, now: Instant, thresholds: &Thresholds) -> bool {
         let quiet = now.saturating_duration_since(self.last_heard);
         quiet >= thresholds.silence.saturating_sub(BEAT).max(thresholds.silence / 2)
     }
 
-    /// Its stream broke and its host says that nobody listens there any more (S8).
+    /// Returns whether the stream broke and the control port refuses connections (S8).
     fn proven_dead(&self, now: Instant, thresholds: &Thresholds) -> bool {
         let broken = self.broken.filter(|_| self.refused && thresholds.proof);
         broken.is_some_and(|since| now.saturating_duration_since(since) >= thresholds.refused)
     }
 
-    /// Why the whole SDS is lost.
+    /// Returns why the whole SDS is down, or `None` if it is not.
     fn lost(&self, now: Instant, thresholds: &Thresholds) -> Option<String> {
         if self.proven_dead(now, thresholds) {
             Some("its connections closed and its control port refuses new ones".to_owned())
@@ -436,7 +439,7 @@ impl Entry {
         self.devices.get(&device).is_some_and(|entry| entry.incarnation == incarnation)
     }
 
-    /// Why a device is lost. One that a beat does not mention is not judged by it.
+    /// Returns why a device is down, or `None` if it is healthy or absent from the heartbeat.
     fn sick(
         &self,
         now: Instant,
