@@ -1,4 +1,4 @@
-//! S11: who may be chosen until a configuration is activated, and that nobody is chosen who lacks something.
+//! Tests of activation (S11): which replicas can be chosen before it, and that none of them lacks acknowledged writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::{
     testing::{Seeds, rng},
 };
 
-/// Three SDSs, a volume, and a group whose primary is on 1 and backup on 2.
+/// Returns three SDSs with a volume, and a placement group (PG) with its primary on SDS 1 and its secondary on SDS 2.
 fn three() -> (World, u32) {
     let mut world = World { primaries_wait: true, ..World::with_sds(3) };
     world.ok(create_volume("v", GIB));
@@ -25,7 +25,7 @@ fn three() -> (World, u32) {
     (world, pg)
 }
 
-/// It comes back without what it had.
+/// Registers SDS `n` with a device that lost its data.
 fn emptied(n: u8, process: u8, incarnation: u64) -> Body {
     let Body::RegisterComponent(mut restart) = register_sds(n, process, incarnation) else { unreachable!() };
     restart.devices[0].empty = true;
@@ -52,7 +52,7 @@ fn the_copy_that_left_is_chosen_while_its_successor_has_answered_nothing() {
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)], "it has everything that was acknowledged");
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
     assert!(!world.pg(pg).is_activated(), "2 has everything, too, until 1 answers");
-    // The disk of 2 was lost: nobody misses it.
+    // SDS 2 lost its disk, but no data is lost.
     world.activate_all();
     world.ok(emptied(2, 12, 2));
     assert_eq!(world.state.joiners(world.pg(pg)).map(|d| d.id).collect::<Vec<_>>(), [DeviceId(2)]);
@@ -104,7 +104,7 @@ fn an_activation_is_of_one_epoch_and_by_its_primary() {
 #[test]
 fn what_leaves_nobody_out_stops_nothing() {
     let (mut world, pg) = three();
-    // A lead that moves, a restart, and both copies away at once, one of them back under a new life.
+    // A primary transfer, a restart, then both replicas down at once and one back in a new incarnation.
     let step = proto::LeadMove { index: pg, expected_epoch: world.pg(pg).config.epoch.get(), to_device_id: 2 };
     world.ok(super::leads::move_leads(vec![step]));
     assert!(world.pg(pg).is_activated());
@@ -114,7 +114,7 @@ fn what_leaves_nobody_out_stops_nothing() {
     assert!(world.pg(pg).is_activated(), "both stay named");
     world.ok(register_sds(2, 12, 2));
     assert_eq!(devices(world.pg(pg)), [DeviceId(1), DeviceId(2)]);
-    // The other one is not waited for, nor taken in without being compared.
+    // The PG neither waits for the other replica nor readmits it without a resync.
     world.ok(register_sds(1, 13, 3));
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 2)]);
     assert_eq!(world.pg(pg).holders, [member(1, 3), member(2, 2)], "under its new life");
@@ -126,7 +126,7 @@ fn what_leaves_nobody_out_stops_nothing() {
 fn a_copy_that_lost_its_data_or_its_place_is_not_chosen() {
     let (mut world, pg) = three();
     world.ok(lost(1, 1));
-    // It keeps its place as long as it counts.
+    // A holder stays assigned, so this move is rejected.
     let (id, epoch) = (world.pg(pg).id, world.pg(pg).config.epoch.get());
     let step = proto::CopyMove { index: id.index.get(), expected_epoch: epoch, from_device_id: 1, to_device_id: 3 };
     world.ok(move_copies(vec![step]));
@@ -143,10 +143,10 @@ fn a_copy_that_lost_its_data_or_its_place_is_not_chosen() {
     assert!(!world.pg(pg).replicas.contains(&DeviceId(1)), "now it may go");
 }
 
-// ---- the rule against a model of what copies have
+// ---- The activation rule, checked against a model of replica contents
 
-/// What each copy of each group has, and what was acknowledged. Every device learns every configuration at once: who
-/// learns late is the business of the replication simulator.
+/// Tracks the writes on each replica and the acknowledged writes. Devices learn each configuration at once; delays are
+/// covered by the replication simulator.
 struct Model {
     world: World,
     has: BTreeMap<(PgId, DeviceId), BTreeSet<u64>>,
@@ -155,9 +155,9 @@ struct Model {
     /// Process and incarnation.
     lives: BTreeMap<u8, (u8, u64)>,
     writes: u64,
-    /// Times that a copy was chosen that had left.
+    /// Number of times that a replica outside the in-sync set was chosen.
     chosen: u64,
-    /// The planted bug: primaries answer before their configuration is activated.
+    /// Injected bug: primaries serve before their configuration is activated.
     answers_early: bool,
 }
 
@@ -225,7 +225,7 @@ impl Model {
         self.propose(pg, proto::Proposal { activate: true, ..Default::default() });
     }
 
-    /// Its primary fills everybody who is not in sync, and says so.
+    /// The primary resyncs all out-of-sync replicas and proposes them.
     fn join(&mut self, pg: &Pg) {
         let Some(primary) = pg.config.primary else { return };
         let joiners: Vec<_> = self.world.state.joiners(pg).map(|device| (device.id, device.incarnation)).collect();
@@ -245,7 +245,7 @@ impl Model {
         self.propose(pg, proto::Proposal { in_sync, ..Default::default() });
     }
 
-    /// S1: whoever opens an epoch makes the others as it is itself. Nobody leads who lacks something.
+    /// Asserts that no primary lacks an acknowledged write, and copies its data to the others in each new epoch (S1).
     fn reconcile(&mut self, before: &[Pg]) {
         for (before, pg) in before.iter().zip(self.groups()) {
             let Some(primary) = pg.config.primary else { continue };

@@ -1,4 +1,4 @@
-//! Attempts of cuts as a leader drives them: what is said to whom, when the next one begins, and when it is enough.
+//! Tests of how the leader drives snapshot barrier attempts: the messages, the retries, and when it gives up.
 
 use pflex_proto::ids::{LogTime, Member, Revision, SdsId};
 
@@ -30,7 +30,7 @@ fn leads() -> [Member; 3] {
     [1, 2, 3].map(|n| member(n, 1))
 }
 
-/// Everybody has closed, and is told to open.
+/// Returns an attempt in which all primaries have paused writes and are being told to resume.
 fn closed(world: &World) -> Cutting {
     let mut cutting = cutting(world);
     (1..=3).for_each(|n| drop(cutting.hear(Heard::Prepared(SdsId(n)))));
@@ -111,7 +111,7 @@ fn a_group_that_nobody_serves_is_named() {
     assert!(why.contains("nobody serves placement group 1."), "{why}");
 }
 
-/// A leader's looks, whose commands the world executes.
+/// Runs the leader's barrier scans and applies the resulting commands.
 struct Leader {
     cuts: Cuts,
     since: Revision,

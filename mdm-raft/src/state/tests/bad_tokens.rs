@@ -1,4 +1,4 @@
-//! Conversations about refused tokens.
+//! Tests of the accounting of rejected tokens.
 
 use std::net::Ipv4Addr;
 
@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// From 10.0.0.1, so many forged.
+/// Builds a report of `forged` forged tokens from 10.0.0.1.
 pub(super) fn note(sds_id: u32, sdc_id: u32, forged: u64) -> proto::NoteBadTokens {
     proto::NoteBadTokens { sds_id, sources: vec![source(sdc_id, [10, 0, 0, 1], forged)] }
 }

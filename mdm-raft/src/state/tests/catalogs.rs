@@ -54,7 +54,8 @@ fn upload(world: &mut World, n: u8, catalog: &pb::ClusterMap) {
     }
 }
 
-/// Server `n`, which last saw `known`, sends its catalog and its placement groups. Returns its registration.
+/// Sends the catalog and placement group reports of server `n`, which last saw `known`. Returns its registration
+/// command.
 fn reports(world: &mut World, n: u8, known: &State) -> Body {
     upload(world, n, &catalog(known));
     let device = known.all_devices().find(|device| device.uuid.as_bytes() == &[n; 16]).unwrap();
@@ -79,7 +80,7 @@ fn without_backup(lost: &World) -> World {
     begun(&State::without_backup(cluster, false, Vec::new(), 1_800_000_000, [1; 32]).unwrap())
 }
 
-/// What users see of volumes, pools and servers is as in the lost cluster, and every volume shows its last writes.
+/// Asserts that volumes, pools and servers match the lost cluster, and that every volume shows its last writes.
 #[track_caller]
 fn assert_same(world: &World, lost: &World) {
     let seen = |state: &State| {
@@ -130,7 +131,7 @@ fn backed_up() -> (World, State) {
     (world, backup)
 }
 
-/// Volumes 1 to 3 are `grown`, the deleted `db` and the deleted `brief`.
+/// Changes the volumes, so that ids 1 to 3 are `grown`, the deleted `db` and the deleted `brief`.
 fn change_volumes(world: &mut World) {
     world.ok(Body::ResizeVolume(proto::ResizeVolume { name: "grown".into(), size_bytes: 2 * GIB }));
     world.ok(unmap("db", "c"));
@@ -179,7 +180,7 @@ fn the_newest_catalog_wins_in_either_order() {
     }
 }
 
-/// `db` moves to the pool `q` on the new servers 3 and 4.
+/// Migrates `db` to the pool `q` on the new servers 3 and 4.
 fn move_to_new_servers(world: &mut World) {
     world.ok(create_pool("q", 2, 8));
     for n in [3, 4] {
@@ -326,7 +327,7 @@ fn the_operator_ends_the_wait_for_a_server_that_stays_lost() {
     world.ok(end(&["s1"]));
     registrations.into_iter().for_each(|registration| drop(world.ok(registration)));
     assert_same(&world, &before);
-    // The pool is in service, so the last one neither waits nor changes it.
+    // The pool is in service, so the last server neither waits nor changes it.
     returns(&mut world, [1], &backup);
     assert_same(&world, &before);
 }

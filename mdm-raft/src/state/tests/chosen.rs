@@ -1,9 +1,9 @@
-//! The rule of `state::recovery` against a model of what devices do: whoever it calls good has every acknowledged write.
+//! Checks `state::recovery` against a device model: every replica that it calls `good` has every acknowledged write.
 //!
-//! The model is the part of the replication protocol that matters here: configurations that the MDM commits, devices that
-//! learn them late or never and make each durable before they act in it, writes that every in-sync copy has, joins that
-//! only the primary proposes (S3), copies that lose all they had (S13), and a backup from somewhere in between.
-//! `PFLEX_TEST_SEED` runs one seed again.
+//! The model covers the relevant part of the replication protocol: configurations committed by the MDM, devices that
+//! learn them late or never and persist each before acting on it, writes that reach every in-sync replica, joins that
+//! only the primary proposes (S3), replicas that lose all data (S13), and a backup taken at a random point.
+//! `PFLEX_TEST_SEED` reruns one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,19 +27,19 @@ struct Copy {
     life: u64,
     known: Option<KnownConfig>,
     writes: BTreeSet<u64>,
-    /// The epoch that its primary has opened with it.
+    /// The last epoch in which the primary reconciled this replica.
     opened: Epoch,
-    /// As primary: the joiner it has proposed. It needs that one's acknowledgement until it learns what came of it (S3).
+    /// On a primary: the replica it proposed to add, whose acknowledgements it needs until the outcome is known (S3).
     proposed: Option<DeviceId>,
 }
 
-/// One group, from its first configuration on.
+/// One placement group, starting from its first configuration.
 struct Model {
     now: KnownConfig,
     copies: BTreeMap<DeviceId, Copy>,
     acknowledged: BTreeSet<u64>,
     next_write: u64,
-    /// The newest that a copy knew when it lost everything, its records too.
+    /// The newest configuration that a replica knew when it lost all its data and metadata.
     forgotten: Option<KnownConfig>,
 }
 
@@ -67,7 +67,7 @@ impl Model {
         self.now = KnownConfig { primary, ..config(epoch.get(), &in_sync) };
     }
 
-    /// A device hears of the newest configuration. One that names another life of it is nothing it acts in.
+    /// Delivers the newest configuration to a device, which ignores it if it names another incarnation of that device.
     fn learn(&mut self, device: DeviceId) {
         let now = self.now.clone();
         let other_life = now.in_sync.iter().any(|member| member.device == device && !self.is_present(member));
@@ -78,7 +78,7 @@ impl Model {
         }
     }
 
-    /// S1: the primary makes all copies of its epoch equal to its own.
+    /// S1: the primary makes all replicas of its epoch identical to its own.
     fn open(&mut self, device: DeviceId) {
         let Some(known) = self.copies[&device].known.clone().filter(|known| known.primary == Some(device)) else {
             return;
@@ -95,7 +95,7 @@ impl Model {
         }
     }
 
-    /// A write that reaches the primary and some copies; acknowledged if it reached all that it must.
+    /// Sends a write to the primary and some replicas. It is acknowledged if it reached all required ones.
     fn write(&mut self, rng: &mut ChaCha8Rng, device: DeviceId) {
         let primary = &self.copies[&device];
         let Some(known) = primary.known.clone().filter(|known| known.primary == Some(device)) else { return };
@@ -121,7 +121,7 @@ impl Model {
         self.next_write += 1;
     }
 
-    /// S3 and S10: the primary fills a copy of its epoch and proposes it.
+    /// S3 and S10: the primary resyncs a replica and proposes it.
     fn join(&mut self, rng: &mut ChaCha8Rng, device: DeviceId, joiner: DeviceId) {
         let primary = &self.copies[&device];
         let Some(known) = primary.known.clone().filter(|known| known.primary == Some(device)) else { return };
@@ -132,14 +132,14 @@ impl Model {
         let writes = primary.writes.clone();
         self.copies.get_mut(&joiner).expect("all are there").writes = writes;
         self.copies.get_mut(&device).expect("all are there").proposed = Some(joiner);
-        // The proposal may get lost, or the MDM has moved on.
+        // The proposal may be lost, or its epoch may be stale.
         if known.epoch == self.now.epoch && rng.random_bool(0.7) {
             let in_sync = known.in_sync.iter().copied().chain([self.member(joiner)]).collect();
             self.commit(in_sync, Some(device));
         }
     }
 
-    /// The MDM takes a member out that it believes lost, or the primary had it taken out.
+    /// Removes a member from the in-sync set, as after a failure or the primary's proposal.
     fn lose(&mut self, rng: &mut ChaCha8Rng, device: DeviceId) {
         let left: Vec<Member> = self.now.in_sync.iter().filter(|member| member.device != device).copied().collect();
         if self.now.names(device) && left.iter().any(|member| self.is_present(member)) {
@@ -149,7 +149,7 @@ impl Model {
         }
     }
 
-    /// A device loses everything, with its records, and may or may not come to register.
+    /// Wipes a device's data and metadata. The MDM may or may not learn of it.
     fn empty(&mut self, rng: &mut ChaCha8Rng, device: DeviceId) {
         let copy = self.copies.get_mut(&device).expect("all are there");
         let newest = copy.known.take().into_iter().chain(self.forgotten.take());
@@ -160,7 +160,7 @@ impl Model {
         }
     }
 
-    /// It was opened again with all it had, and registered.
+    /// Restarts a device with its data intact and registers it.
     fn restart(&mut self, device: DeviceId) {
         let before = self.member(device);
         self.copies.get_mut(&device).expect("all are there").life += 1;
@@ -205,7 +205,7 @@ fn the_rule(reports: &GroupReports, reported: &BTreeSet<DeviceId>) -> Vec<Device
     choose(reports, |device| reported.contains(&device)).map(|choice| choice.good).unwrap_or_default()
 }
 
-/// What a rule does to acknowledged writes in one run.
+/// Runs one random history. Fails if `rule` chooses a replica that lacks writes; `Ok(true)` means that it chose any.
 fn run(seed: u64, rule: Rule) -> Result<bool, String> {
     let mut rng = rng(seed);
     let mut model = Model::new();
@@ -224,14 +224,14 @@ fn run(seed: u64, rule: Rule) -> Result<bool, String> {
     let said = |device: &DeviceId| Some((*device, model.copies[device].known.clone()?));
     let reports =
         GroupReports { pg: PgId::default(), by: reported.iter().filter_map(said).collect(), base: Some(base.clone()) };
-    // What only lost devices knew is what the operator gave up.
+    // Skip runs in which only lost devices knew the newest configuration: the operator accepted that loss.
     let newest = reports.by.values().map(KnownConfig::order).max().max(Some(base.order()));
     let knew_more = model
         .copies
         .iter()
         .any(|(device, copy)| !reported.contains(device) && copy.known.as_ref().map(KnownConfig::order) > newest);
-    // Nor can anybody tell that there were newer configurations when all who knew of them have lost their records: the
-    // last copy of what was acknowledged in those is gone, too.
+    // Newer configurations are also undetectable if all devices that knew them were wiped. The writes acknowledged in
+    // them are then gone too.
     let forgotten = model.forgotten.as_ref().map(KnownConfig::order) > newest;
     if knew_more || forgotten {
         return Ok(false);
@@ -257,7 +257,7 @@ fn whoever_is_called_good_has_every_acknowledged_write() {
     }
 }
 
-/// Rules that look right and are not; the model must find each out.
+/// The model must reject each of these plausible but wrong rules.
 #[test]
 fn wrong_rules_are_found_out() {
     let as_the_backup_says: Rule = |reports, reported| {
@@ -271,7 +271,8 @@ fn wrong_rules_are_found_out() {
     let whoever_believes_it: Rule = |reports, _| {
         reports.by.iter().filter(|(device, known)| known.names(**device)).map(|(device, _)| *device).collect()
     };
-    // S11 read too simply: the newest that a reporting primary acted in. A lost primary may have acted in a newer one.
+    // A naive reading of S11: the newest configuration of a reporting primary. A lost primary may have served a newer
+    // one.
     let newest_that_was_served: Rule = |reports, _| {
         let served = |(device, known): &(&DeviceId, &KnownConfig)| known.primary == Some(**device);
         let newest = reports.by.iter().filter(served).map(|(_, known)| known).max_by_key(|known| known.order());

@@ -1,4 +1,4 @@
-//! Conversations about wall clocks that are off.
+//! Tests of wall clock skew warnings.
 
 use super::{
     health,

@@ -1,4 +1,4 @@
-//! Conversations about the number of copies of a pool.
+//! Tests of changing a pool's replica count.
 
 use super::{
     snapshots::refused,

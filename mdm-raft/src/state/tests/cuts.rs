@@ -1,4 +1,4 @@
-//! Conversations about cuts: volumes go over to new layers at one moment, or nothing comes of it (L3, L4).
+//! Tests of snapshot barriers: volumes switch to new layers at a single point in time, or nothing is created (L3, L4).
 
 use pflex_proto::ids::{DeviceId, LayerId, LogTime};
 
@@ -37,7 +37,7 @@ fn started(world: &mut World, targets: &[(&str, &str)]) -> u64 {
     created.id
 }
 
-/// Snapshots of these volumes under these names, at the first attempt.
+/// Takes snapshots of the given (volume, name) pairs in one attempt.
 pub(super) fn take(world: &mut World, targets: &[(&str, &str)]) {
     let cut = started(world, targets);
     world.ok(end(cut, 1));
@@ -103,14 +103,14 @@ fn while_a_volume_is_being_cut_nothing_else_happens_to_it() {
     world.ok(delete(proto::Object::Volume, "v"));
 }
 
-/// L4: whoever leads anew has not closed its gate.
+/// L4: a new primary has not paused writes.
 #[test]
 fn another_primary_makes_the_attempt_void_and_a_copy_that_joins_does_not() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let id = started(&mut world, &[("v", "a")]);
     let since = cut(&world, id).since;
-    // Its device led some groups. They have other primaries now.
+    // SDS 3 was the primary of some placement groups, which now fail over.
     world.ok(lost(3, 3));
     let why = cut(&world, id).void.clone().expect("void");
     assert!(why.contains("leads placement group"), "{why}");
@@ -120,7 +120,7 @@ fn another_primary_makes_the_attempt_void_and_a_copy_that_joins_does_not() {
     assert_eq!((again.attempt, again.void.as_ref(), again.volumes[0].from), (2, None, LayerId(1)));
     assert!(again.since > since && head(&world, "v") == LayerId(2));
 
-    // It is back, and is filled: nobody leads anything else by that.
+    // SDS 3 returns and is resynced, which changes no primary.
     world.ok(returned(3, 3, 1));
     super::rebuilds::fill_all(&mut world);
     assert_eq!(cut(&world, id).void, None, "a rebuild keeps nobody from taking snapshots");
@@ -138,7 +138,7 @@ fn another_primary_makes_the_attempt_void_and_a_copy_that_joins_does_not() {
 #[test]
 fn a_new_life_of_a_primary_groups_that_double_and_a_lead_that_moves_are_other_primaries() {
     let plants: [fn(&mut World); 3] = [
-        // It leads the same groups, and its gate is open.
+        // A restarted primary keeps its role but has not paused writes.
         |world| drop(world.ok(register_sds(1, 9, 2))),
         |world| drop(world.ok(double(16))),
         |world| {
@@ -208,7 +208,7 @@ fn a_pool_has_layers_only_where_every_server_keeps_them_apart() {
     world.ok(register_sds(2, 8, 3));
     take(&mut world, &[("v", "a")]);
     assert_eq!(world.refused(older(2, 9, 4)), ErrorCode::Precondition, "it would write the snapshot over");
-    // Neither by a device that comes from nowhere.
+    // A new server without layer support is rejected too.
     world.ok(create_sds("s3"));
     let Body::RegisterComponent(mut start) = older(3, 3, 1) else { unreachable!() };
     start.devices = vec![opened(3, 1)];
@@ -241,7 +241,7 @@ fn what_came_of_a_cut_is_in_the_events() {
     assert_eq!(event(&world).unwrap().0, "snapshot.create");
 }
 
-/// S19: numbers of layers and of cuts that were given out after the backup never come again.
+/// S19: layer numbers and barrier ids allocated after the backup are never reused.
 #[test]
 fn after_a_restore_no_cut_is_open_and_no_layer_has_a_number_of_before() {
     let mut world = World::with_sds(2);

@@ -1,5 +1,5 @@
-//! Conversations about groups that double (S25): both halves are what the whole was, one epoch later, and who would not
-//! notice keeps it from happening.
+//! Tests of placement group (PG) splits (S25): both children inherit the parent's configuration in the next epoch, and
+//! a process without split support blocks the split.
 
 use pflex_proto::ids::{ClientId, DeviceId, Epoch, PgId, PgIndex, Revision};
 use prost::Message as _;
@@ -41,7 +41,7 @@ fn groups(world: &World) -> Vec<Pg> {
     world.state.pgs_of(POOL).cloned().collect()
 }
 
-/// Each group is what that was which it comes from, one epoch later and said by the last command.
+/// Asserts that each PG equals its parent, with the next epoch and the revision of the last command.
 #[track_caller]
 fn came_from(world: &World, before: &[Pg]) {
     let after = groups(world);
@@ -56,13 +56,13 @@ fn came_from(world: &World, before: &[Pg]) {
     assert!(world.reloaded() == world.state);
 }
 
-/// A start of a build that knows nothing of doubling.
+/// Turns a registration into one from a build without split support.
 fn old(body: Body) -> Body {
     let Body::RegisterComponent(start) = body else { unreachable!() };
     Body::RegisterComponent(proto::RegisterComponent { follows_doubling: false, ..start })
 }
 
-/// SDS n starts, its device sorted into so many groups.
+/// Registers SDS `n` with a store that has `pg_count` PGs.
 fn sorted(n: u8, process: u8, incarnation: u64, pg_count: u32) -> Body {
     let Body::RegisterComponent(mut start) = register_sds(n, process, incarnation) else { unreachable!() };
     (start.devices[0].pg_count, start.devices[0].sorted_pool_id) = (pg_count, POOL.get());
@@ -89,7 +89,7 @@ fn both_halves_are_what_the_whole_was_one_epoch_later() {
     assert_eq!((pool(&world).pg_count, pool(&world).first_pg_count), (32, 8));
 }
 
-/// A watcher takes all changes of a revision together, so it never sees the number without the groups.
+/// A watcher applies all changes of a revision together, so it never sees the new PG count without the PGs.
 #[test]
 fn the_pool_and_all_groups_are_in_one_update() {
     let mut world = World::new();
@@ -105,7 +105,7 @@ fn the_pool_and_all_groups_are_in_one_update() {
     let update = convert::update(Revision(world.revision), events);
     assert_eq!((update.pools.len(), update.pgs.len()), (1, MAX_PGS_PER_POOL as usize));
     assert_eq!(update.pools[0].first_pg_count, MAX_PGS_PER_POOL / 2);
-    // Of the 4 MiB that a message may have; ids and epochs of a cluster that was restored are five bytes longer.
+    // The message limit is 4 MiB. In a restored cluster, ids and epochs are five bytes longer.
     let longer = 4 * (3 * 5 + 5) + 10;
     assert!(update.encoded_len() + update.pgs.len() * longer < 1 << 20, "{} bytes", update.encoded_len());
 
@@ -121,7 +121,7 @@ fn said_again_it_changes_nothing() {
     assert_eq!(code(&first), None);
     let before = groups(&world);
     assert_eq!(world.say_once(request, double(16)), first, "a retry gets the first answer");
-    // Who asks anew, because it does not know how the first try ended, is told that it is so.
+    // A new request for the same count, from a caller that lost the first answer, succeeds without a change.
     world.ok(double(16));
     assert!(world.last.as_ref().unwrap().events.is_empty());
     assert_eq!(groups(&world), before);
@@ -153,7 +153,7 @@ fn a_pool_without_a_place_just_has_more() {
     world.ok(create_sds("s2"));
     world.ok(register_sds(2, 2, 1));
     assert_eq!(groups(&world).len(), 16);
-    // Placed and without a volume: it doubles like another, and is placed anew when a device comes.
+    // A placed pool without volumes splits like any other, and is placed again when a device is added.
     world.ok(double(32));
     world.ok(create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
@@ -172,7 +172,7 @@ fn who_does_not_follow_is_named_and_keeps_it_from_happening() {
     world.ok(old(register_sds(2, 12, 2)));
     let said = words(&mut world, double(16));
     assert!(said.contains("those of sds s2, sdc c; upgrade them first"), "{said}");
-    // One that is away may come back with the same process.
+    // A server that is down still blocks the split, because the same process may return.
     world.ok(lost(2, 12));
     assert!(words(&mut world, double(16)).contains("sds s2"));
     world.ok(register_sds(2, 13, 3));
@@ -181,7 +181,7 @@ fn who_does_not_follow_is_named_and_keeps_it_from_happening() {
     world.ok(register_sdc("c", 3));
     world.ok(double(16));
 
-    // Afterwards they do not come back, and get nothing of the pool.
+    // After the split, old builds cannot register or map volumes of the pool.
     let said = words(&mut world, old(register_sds(2, 14, 4)));
     assert!(said.contains("of pool p have doubled, from 8 to 16, and its process does not follow that"), "{said}");
     assert_eq!(world.refused(old(register_sdc("c", 4))), ErrorCode::Precondition);
@@ -191,7 +191,7 @@ fn who_does_not_follow_is_named_and_keeps_it_from_happening() {
     world.ok(register_sdc("idle", 6));
     world.ok(map("v", "idle"));
 
-    // Nor does a device that is given to it.
+    // Nor can their devices be assigned to the pool.
     world.ok(create_pool("q", 1, 8));
     world.ok(create_sds("s4"));
     let Body::RegisterComponent(mut fourth) = old(register_sds(4, 4, 1)) else { unreachable!() };
@@ -214,7 +214,7 @@ fn a_group_that_is_frozen_keeps_it_from_happening_and_one_without_a_primary_does
     world.ok(double(16));
     came_from(&world, &before);
 
-    // Each half is served again, or promoted, by itself.
+    // Each child recovers or is promoted independently.
     let other = pg + 8;
     world.ok(freeze(other, 2));
     world.ok(promote(&world, other, 2));
@@ -240,7 +240,7 @@ fn a_copy_on_its_way_is_on_its_way_in_both() {
         assert_eq!((pg.leaving, pg.newcomer()), (moving.leaving, moving.newcomer()));
         assert_eq!(world.state.joiners(pg).map(|device| device.id).collect::<Vec<_>>(), [DeviceId(4)]);
     }
-    // Whoever speaks of the whole speaks of an epoch that is over.
+    // A proposal for the parent has a stale epoch.
     let leader = moving.config.primary.unwrap().get();
     let mut in_sync: Vec<_> = moving.config.in_sync.iter().map(|m| (m.device.get(), m.incarnation.get())).collect();
     in_sync.push((4, 1));
@@ -252,7 +252,7 @@ fn a_copy_on_its_way_is_on_its_way_in_both() {
         ..Default::default()
     };
     assert!(!world.propose(leader as u8, leader as u8, late).accepted);
-    // One arrives, the other one's new home is lost.
+    // One child's move completes; the other's target fails.
     filled(&mut world, halves[0]);
     assert_eq!(world.state.pg(halves[0]).unwrap().leaving, None);
     assert!(world.state.pg(halves[0]).unwrap().replicas.contains(&DeviceId(4)));
@@ -276,7 +276,7 @@ fn a_copy_that_is_away_lacks_both_and_joins_both() {
     assert_eq!(world.state.open_rebuild(POOL), None);
 }
 
-/// S11: who may yet be chosen of the whole may be of each half; and who is activated need not say so again.
+/// S11: the parent's holders are holders of both children, and an activated PG needs no new activation.
 #[test]
 fn what_is_not_activated_is_to_be_activated_in_both() {
     let mut world = World { primaries_wait: true, ..three() };
@@ -286,7 +286,7 @@ fn what_is_not_activated_is_to_be_activated_in_both() {
     assert!(!world.pg(pg).is_activated());
     world.ok(double(16));
     came_from(&world, &before);
-    // One half is about to answer, the other one never does.
+    // One child is activated, and the other never is.
     let activation = |index: u32, epoch: Epoch| proto::Proposal {
         pool_id: 1,
         index,
@@ -304,7 +304,7 @@ fn what_is_not_activated_is_to_be_activated_in_both() {
     assert_eq!(world.pg(pg + 8).config.primary, Some(DeviceId(1)));
 }
 
-/// S14: a copy that waits for the memory of another one waits in both halves, under the id of the whole.
+/// S14: a replica that waits for another's unflushed writes waits in both children, under the parent's volatility id.
 #[test]
 fn what_was_forgotten_of_the_whole_is_forgotten_of_both() {
     let mut world = World::with_policy(2, proto::WritePolicy::Writeback);
@@ -320,7 +320,7 @@ fn what_was_forgotten_of_the_whole_is_forgotten_of_both() {
     assert!(groups(&world).iter().all(went_on), "the one with its memory goes on");
 }
 
-/// No copy moves by a doubling; what is then above a share moves like anything else, and it comes to an end.
+/// A split moves no replica. The rebalance then evens out the remaining skew and terminates.
 #[test]
 fn the_planner_evens_out_what_a_doubling_leaves() {
     let mut world = three();
@@ -372,18 +372,19 @@ fn a_device_may_be_sorted_into_fewer_groups_and_never_into_more() {
         ) && said.ends_with("remove it, and add it anew and empty"),
         "{said}"
     );
-    // A device that is new to the cluster, too.
+    // The same holds for a new device.
     let Body::RegisterComponent(mut start) = sorted(1, 14, 5, 16) else { unreachable!() };
     start.devices.push(proto::OpenedDevice { pg_count: 64, sorted_pool_id: POOL.get(), ..opened(50, 1) });
     assert_eq!(world.refused(Body::RegisterComponent(start.clone())), ErrorCode::Precondition);
-    // One that was emptied in another pool brings nothing from there.
+    // The PG count of a device that was drained in another pool is irrelevant.
     start.devices[1].sorted_pool_id = POOL.get() + 1;
     world.ok(Body::RegisterComponent(start));
 }
 
 // ---- Recovery (S19)
 
-/// A group between 1 and 2, backed up with 8 groups. Then 2 is lost, the groups double, and half 0 takes 2 in again.
+/// A PG on SDSs 1 and 2 is backed up with 8 PGs. Then SDS 2 fails, the pool splits, and only the first child resyncs
+/// SDS 2.
 #[test]
 fn a_backup_of_before_recovers_what_doubled_after_it() {
     let mut before = three();
@@ -398,7 +399,7 @@ fn a_backup_of_before_recovers_what_doubled_after_it() {
 
     let mut world = restored(&backup);
     assert_eq!(world.refused(double(16)), ErrorCode::Precondition, "not before it is over");
-    // The first to say it makes the groups; a registration alone does not, and is none the less taken.
+    // The first report with the higher count splits the pool. A registration alone does not, but is accepted.
     comes_back(&mut world, &before.state, 3);
     assert_eq!((pool(&world).pg_count, pool(&world).first_pg_count, groups(&world).len()), (16, 8, 16));
     let doubled = world.state.all_pgs().all(|pg| pg.config.primary.is_none());
@@ -438,7 +439,7 @@ fn the_report_that_doubles_is_in_the_audit() {
     }
 }
 
-/// All that had copies are lost: the one that had none yet is sorted for the pool all the same, and says so.
+/// All devices with replicas are lost. The one without replicas still reports the pool's PG count.
 #[test]
 fn a_device_without_copies_tells_of_a_doubling_too() {
     let mut before = super::leader::and_one(3);
@@ -457,7 +458,8 @@ fn a_device_without_copies_tells_of_a_doubling_too() {
     assert!(world.reloaded() == world.state);
 }
 
-/// The device that was away when the groups doubled has the only copy of one: what it says of the whole it says of both.
+/// A device that was down during the split has the only replica of a PG. Its report of the parent applies to both
+/// children.
 #[test]
 fn a_device_that_never_heard_of_the_doubling_counts_in_both_halves() {
     for reports_first in [true, false] {
@@ -494,7 +496,8 @@ fn a_device_that_never_heard_of_the_doubling_counts_in_both_halves() {
     }
 }
 
-/// Given up, and here after all: before the recovery ended nobody knew that groups had doubled, now they stay as they are.
+/// A device that was declared lost reports a split after the recovery has ended, when the PG count can no longer
+/// change.
 #[test]
 fn a_device_of_after_the_doubling_that_comes_too_late_is_refused() {
     let mut before = three();
@@ -511,13 +514,14 @@ fn a_device_of_after_the_doubling_that_comes_too_late_is_refused() {
     assert!(said.contains("sorted into 16 placement groups, pool p has 8"), "{said}");
     assert_eq!(groups(&world).len(), 8);
 
-    // And one of before, after the cluster has doubled anew, says the same of both halves.
+    // After a new split, a report from before the old one applies to both children.
     world.ok(double(16));
     comes_back(&mut world, &last, 1);
     assert!(groups(&world).iter().all(|pg| pg.config.member(DeviceId(1)).is_none()), "it had left");
 }
 
-/// Its groups double while it is waited for, long after the recovery: what it then says of the whole counts in both.
+/// The pool splits after the recovery while a device is still awaited. Its report of the parent applies to both
+/// children.
 #[test]
 fn who_is_waited_for_after_a_recovery_is_waited_for_in_both_halves() {
     let mut before = three();

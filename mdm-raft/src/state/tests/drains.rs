@@ -1,5 +1,5 @@
-//! What may be emptied, or leave its pool, while other devices are being emptied: a drain that was begun keeps its places,
-//! whether or not its copies are there yet.
+//! Tests of draining or removing a device during another drain: a drain in progress keeps its target devices, even if
+//! they hold no replicas yet.
 
 use pflex_proto::ids::DeviceId;
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{command::Body, state::model::Setting, upkeep::leads::Looks};
 
-/// Two copies on s1 and s2, and s3 without any: the only place for what s1 or s2 is to give up.
+/// Returns a pool with two replicas on s1 and s2. The empty s3 is the only possible target for a drain of either.
 fn one_place_left() -> World {
     let mut world = and_one(2);
     world.ok(set(Setting::RebalanceAuto, 0));
@@ -22,7 +22,7 @@ fn one_place_left() -> World {
     world
 }
 
-/// All ways to take the device of s3 away.
+/// Returns every command that takes the device of s3 out of the pool.
 fn takes_s3() -> [Body; 5] {
     [drain("s3"), drain_device(3), protect("s3"), assign(3, "q"), remove(3)]
 }

@@ -1,4 +1,4 @@
-//! Conversations about what is told of them: events, settings, and held verdicts.
+//! Tests of audit events, settings and the mass-failure guard's record.
 
 use pflex_proto::ids::{LogTime, Revision};
 

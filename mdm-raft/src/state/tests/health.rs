@@ -1,4 +1,4 @@
-//! Conversations about who is well: transitions together, flapping, samples, machines, and two servers of one name.
+//! Tests of component health: batched transitions, flapping, samples, host metadata, and two servers with one name.
 
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 
@@ -80,7 +80,7 @@ fn transitions_of_one_look_are_one_command_and_one_event() {
     assert!(world.reloaded() == world.state);
 }
 
-/// Lost and taken back so often that the next loss costs a wait.
+/// Fails and readmits SDS 1 so often that its next failure causes a readmission delay.
 fn flapping(world: &mut World) {
     for _ in 0..3 {
         world.ok(lost(1, 1));
@@ -104,7 +104,7 @@ fn a_server_that_flaps_is_taken_back_later_and_later() {
     world.ok(returned(1, 1, 1));
     assert!(world.state.sds_by_name("s1").unwrap().alive);
 
-    // The next one costs twice as much, and a new process does not get around it.
+    // The next failure doubles the delay, and restarting the process does not bypass it.
     world.ok(lost(1, 1));
     world.now += 1_999;
     world.ok(register_sds(1, 11, 2));
@@ -117,7 +117,7 @@ fn a_server_that_flaps_is_taken_back_later_and_later() {
     world.ok(returned(1, 11, 2));
     assert_eq!(status(&world, Kind::Sds, 1), Status::Active);
 
-    // An hour of peace is forgiven.
+    // An hour without failures resets the delay.
     world.now += 3_600_001;
     world.ok(lost(1, 11));
     world.ok(returned(1, 11, 2));
@@ -131,7 +131,7 @@ fn nobody_waits_whose_copy_is_the_only_one_or_with_the_setting_off() {
     flapping(&mut world);
     world.ok(lost(1, 1));
     assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Precondition, "server 2 has everything");
-    // It left every in-sync set, so even now that nobody else is there its copies may be old.
+    // SDS 1 left every in-sync set, so its replicas may be stale and it keeps waiting even with SDS 2 down.
     world.ok(lost(2, 2));
     assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Precondition);
     for _ in 0..6 {
@@ -227,12 +227,12 @@ fn a_second_server_of_a_name_does_not_take_the_place_of_one_that_lives() {
     assert!(outcome.error().unwrap().what.contains("stop the other one first"));
     assert!(world.state.sds_by_name("s1").unwrap().runs(pflex_proto::ids::ProcessId::from_bytes([1; 16])));
 
-    // A restart with one more disk is no other server.
+    // A restart with an additional disk is the same server.
     let Body::RegisterComponent(mut again) = register_sds(1, 51, 2) else { unreachable!() };
     again.devices.push(opened(61, 1));
     world.ok(Body::RegisterComponent(again));
 
-    // The server died and this one replaces it.
+    // The server died and the other one replaces it.
     world.ok(lost(1, 51));
     world.ok(Body::RegisterComponent(other));
     assert!(world.state.sds_by_name("s1").unwrap().alive);

@@ -1,4 +1,4 @@
-//! New homes for lost copies: what a move may be, when the leader makes it, and random clusters that heal.
+//! Tests of replacing lost replicas: which moves are valid, when the leader makes them, and that random clusters heal.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ pub(super) fn move_copies(moves: Vec<proto::CopyMove>) -> Body {
     Body::MoveCopies(proto::MoveCopies { pool_id: POOL.get(), kind: proto::MoveKind::Lost.into(), moves, left: 0 })
 }
 
-/// Says what a leader would at this moment of lost copies; how many moves were made.
+/// Applies the moves that the leader would plan now for lost replicas, and returns their number.
 fn lead(world: &mut World) -> usize {
     let plans = Homeless::all(&world.state, LogTime(world.now)).iter().filter_map(Homeless::command).collect();
     all_accepted(world, plans)
@@ -64,7 +64,7 @@ fn a_lost_copy_moves_by_one_epoch_and_joins_where_it_came() {
     );
     assert_eq!(world.state.open_rebuild(POOL).unwrap().state, JobState::Running);
 
-    // The lost one is back, and has nothing to do with the group any more.
+    // The lost device returns and is not part of the placement group (PG).
     world.ok(returned(3, 3, 1));
     assert!(!world.state.pg(pg.id).unwrap().replicas.contains(&DeviceId(3)));
     filled(&mut world, pg.id);
@@ -93,7 +93,7 @@ fn moves_that_may_not_be_are_refused_by_themselves() {
     refused(&mut world, move_copies(vec![step(&pg, 3, 3)]), "out of service");
     refused(&mut world, move_copies(vec![step(&pg, 3, 77)]), "there is no device 77");
 
-    // A good one beside bad ones, and twice the same group.
+    // A valid move among invalid ones, all for the same PG.
     let moves = vec![step(&pg, 3, other), step(&pg, 3, 4), step(&pg, 3, third)];
     let accepted: Vec<bool> = results(&mut world, move_copies(moves)).iter().map(|result| result.accepted).collect();
     assert_eq!(accepted, [false, true, false]);
@@ -104,12 +104,12 @@ fn moves_that_may_not_be_are_refused_by_themselves() {
     assert_eq!(world.refused(Body::MoveCopies(nameless.clone())), ErrorCode::Invalid);
     assert_eq!(world.refused(Body::MoveCopies(proto::MoveCopies { pool_id: 9, ..nameless })), ErrorCode::NotFound);
 
-    // Back in service, which raised no epoch: the copy resyncs where it is.
+    // The device is back in service, which raised no epoch. Its replica resyncs in place.
     let pg = first_on(&world, 3);
     world.ok(returned(3, 3, 1));
     refused(&mut world, move_copies(vec![step(&pg, 3, 4)]), "is in service");
 
-    // The only copy of a group is lost too: nobody could fill another, and the lost one is what has the writes.
+    // A PG's last replica is lost too: there is no resync source, and the lost replica holds the writes.
     world.ok(lost(3, 3));
     world.ok(lost(1, 1));
     world.ok(lost(2, 2));
@@ -161,7 +161,7 @@ fn since_when_a_device_is_lost_is_kept_until_it_is_back() {
     world.ok(returned(3, 3, 1));
     assert_eq!(device(&world, 3).lost_at, None);
 
-    // A start without the device takes it out of service; the next with it brings it back.
+    // A start without the device takes it out of service, and the next start with it brings it back.
     let Body::RegisterComponent(mut bare) = register_sds(3, 30, 1) else { unreachable!() };
     bare.devices.clear();
     world.now += 1_000;
@@ -174,7 +174,7 @@ fn since_when_a_device_is_lost_is_kept_until_it_is_back() {
     world.ok(register_sds(3, 32, 2));
     assert_eq!(device(&world, 3).lost_at, None);
 
-    // A backup keeps it, and whoever was there then is missed since the restore.
+    // A backup preserves `lost_at`. Devices that were in service count as lost from the restore.
     world.ok(lost(3, 32));
     let at = device(&world, 3).lost_at;
     world.now += 7_000;
@@ -203,7 +203,7 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     let why = format!("{:?}", world.state.why_at(&format!("pg {pg}"), LogTime(world.now)));
     assert!(why.contains("(599 s left)"), "{why}");
 
-    // Just short of it the device is back: plain resync.
+    // The device returns just before the delay ends, so it is resynced in place.
     world.now += DELAY_MS - 1_501;
     assert_eq!(lead(&mut world), 0);
     world.ok(returned(3, 3, 1));
@@ -211,7 +211,7 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     assert_eq!(lead(&mut world), 0, "nothing is lost");
     fill_all(&mut world);
 
-    // Lost again, it has the whole delay again.
+    // A second failure restarts the full delay.
     world.ok(lost(3, 3));
     world.now += DELAY_MS - 1;
     assert_eq!(lead(&mut world), 0);
@@ -260,7 +260,7 @@ fn without_another_fault_domain_nothing_moves_and_the_rebuild_says_so() {
     let places = world.state.places_of(POOL, LogTime(world.now));
     assert_eq!(world.state.outlook(&pg, DeviceId(2), &places), Some(Outlook::NoDomain));
 
-    // A server that is added later takes them.
+    // A server that is added later takes the replicas.
     world.ok(create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
     assert_eq!(lead(&mut world), 8);
@@ -268,7 +268,7 @@ fn without_another_fault_domain_nothing_moves_and_the_rebuild_says_so() {
     assert_eq!(world.state.open_rebuild(POOL), None);
 }
 
-/// The event that a leader leaves when it finds something new to say of copies without a place.
+/// Returns the audit event that the leader creates if the state of replicas without a target has changed.
 fn told(world: &mut World) -> Option<(Severity, String)> {
     let places = no_places(&world.state, LogTime(world.now));
     if places.is_empty() {
@@ -304,7 +304,7 @@ fn copies_without_a_place_are_told_of_once_with_what_would_help() {
     assert_eq!(told(&mut world), None);
 }
 
-/// A cluster of 3 to 64 servers of mixed sizes, some of them in racks, with a volume.
+/// Returns a cluster with a volume and 3 to 64 servers of mixed sizes, sometimes in racks.
 fn random_cluster(rng: &mut rand_chacha::ChaCha8Rng) -> (World, u8) {
     let count = rng.random_range(3..=64_u8);
     let racks = rng.random_bool(0.3) && count >= 12;
@@ -318,7 +318,7 @@ fn random_cluster(rng: &mut rand_chacha::ChaCha8Rng) -> (World, u8) {
             vec![proto::OpenedDevice { capacity_bytes: rng.random_range(1..=4) * 10 * GIB, ..opened(n, 1) }];
         world.ok(Body::RegisterComponent(start));
     }
-    // After the servers: a pool is placed anew with each that comes before its first volume.
+    // Create the pool last, because an unused pool is placed again for each new server.
     world.ok(create_pool("p", rng.random_range(1..=3_u32).min(u32::from(count) - 1), 64));
     let all = world.state.all_devices().map(|device| device.id.get()).collect::<Vec<_>>();
     for device_id in all {
@@ -330,7 +330,7 @@ fn random_cluster(rng: &mut rand_chacha::ChaCha8Rng) -> (World, u8) {
     (world, count)
 }
 
-/// Groups with a lost copy that could have another home, or somebody to fill a copy.
+/// Returns the served PGs with a missing replica for which a fault domain is available.
 fn unfinished(world: &World) -> Vec<PgId> {
     let free: BTreeSet<FaultDomain> = world.state.candidates(POOL).iter().map(|candidate| candidate.domain).collect();
     let domain = |device: &DeviceId| world.state.sds(device.get().into()).unwrap().fault_domain();
@@ -381,7 +381,7 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
                 fill_all(&mut world);
             }
         }
-        // Left alone, it heals as far as it can; that takes a few looks and ends.
+        // Without further faults, the cluster heals as far as possible within a few scans.
         world.now += DELAY_MS;
         let looks = (0..10).take_while(|_| {
             let moved = lead(&mut world);
@@ -392,7 +392,7 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
         assert_eq!(unfinished(&world), [], "seed {seed}: not whole though it could be");
         assert!(world.reloaded() == world.state, "seed {seed}");
 
-        // And wholly once everybody is back.
+        // It heals completely once all servers are back.
         for n in 1..=count {
             lives[usize::from(n)] += 1;
             let life = lives[usize::from(n)];
@@ -405,16 +405,16 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
     assert!(moves > 0 || std::env::var("PFLEX_TEST_SEED").is_ok(), "nothing ever moved");
 }
 
-/// Moves as a planner with a bug would make them are refused, whatever the bug.
+/// Apply rejects the moves that a buggy planner would make.
 #[test]
 fn plans_with_a_bug_are_found_out() {
     type Bug = fn(&World, &Pg, &mut proto::CopyMove);
     let bugs: [(Bug, &str); 3] = [
-        // Into the fault domain of a copy that is left.
+        // A move into the fault domain of a remaining replica.
         (|_, pg, step| step.to_device_id = pg.config.in_sync[0].device.get(), "fails together"),
-        // Of a copy that is in sync.
+        // A move of an in-sync replica.
         (|_, pg, step| step.from_device_id = pg.config.in_sync[0].device.get(), "is in sync"),
-        // From what it saw before the group changed.
+        // A move planned at a stale epoch.
         (|_, _, step| step.expected_epoch -= 1, "the epoch is"),
     ];
     let mut world = and_one(3);

@@ -1,4 +1,4 @@
-//! Conversations about tokens to join with, and about who signs for the cluster.
+//! Tests of join tokens and the cluster's certificate authorities (CAs).
 
 use pflex_common::certificate::Part;
 
@@ -74,7 +74,7 @@ impl World {
         created.id
     }
 
-    /// The number that the process gets, and whether it had it already.
+    /// Joins a process. Returns its id, and whether it had already joined.
     fn joins(&mut self, token: u64, part: proto::Part, name: &str, key: u8) -> (u64, bool) {
         let Answer::Created(created) = self.ok(join(token, part, name, key)) else { panic!("nobody joined") };
         (created.id, created.existed)
@@ -184,7 +184,7 @@ fn the_next_authority_signs_and_those_before_it_are_trusted_without_their_keys()
         world.ok(make_authority(generation));
         assert_eq!(world.state.signs().unwrap().0.generation.0, generation);
     }
-    // Processes may have certificates of the first one only, which the next one would push out.
+    // Processes may still depend on the first CA, which another rotation would drop.
     assert_eq!(world.refused(make_authority(most + 1)), ErrorCode::Precondition);
     assert_eq!(world.state.authorities().count(), MAX_AUTHORITIES);
     assert!(world.state.signs().is_some());
@@ -211,7 +211,7 @@ fn an_authority_is_trusted_until_every_process_may_have_left_it() {
     world.ok(drop(2, true));
 }
 
-/// What a backup keeps, loaded: a cluster that nobody can join, and that signs nothing.
+/// A cluster loaded from a backup has no join tokens and cannot sign certificates.
 #[test]
 fn no_backup_has_the_authoritys_key_or_a_join_token() {
     let mut world = founded();
@@ -231,7 +231,7 @@ fn a_console_is_known_until_its_token_is_deleted_or_another_takes_its_name() {
         world.joins(token, proto::Part::Mgmt, "", key).0
     };
     let (first, second) = (joins(&mut world, "", 1), joins(&mut world, "", 2));
-    // Tokens that are over make room for new ones, but not those of consoles.
+    // Expired tokens are purged to make room, except those of consoles.
     for _ in 0..MAX_JOIN_TOKENS {
         world.now += HOUR;
         world.token(proto::Part::Sdc, "");

@@ -1,4 +1,4 @@
-//! Conversations about snapshots after a restore (L13): what servers knew of trees decides, not the backup.
+//! Tests of snapshots after a restore (L13): the volume trees that servers report override the backup.
 
 use pflex_proto::{
     ids::{ByteOffset, LayerId, PoolId},
@@ -19,7 +19,7 @@ use crate::{
     state::{State, StoredRow, model::Severity},
 };
 
-/// What a device has on disk of each tree, as it was told by the map.
+/// Returns the volume trees as a device would have persisted them from the map.
 fn known(state: &State) -> Vec<Vec<u8>> {
     let volume = |row: &crate::state::model::Volume| pb::Volume {
         id: row.id.get(),
@@ -42,7 +42,7 @@ fn known(state: &State) -> Vec<Vec<u8>> {
     state.all_trees().map(|row| tree(row).encode_to_vec()).collect()
 }
 
-/// Both servers come back, knowing these trees.
+/// Both servers report the given trees and register.
 fn returned(restored: &mut World, before: &World, trees: [Vec<Vec<u8>>; 2]) {
     for (n, trees) in (1_u8..).zip(trees) {
         let Body::ReportGroups(said) = report(restored, &before.state, n, 100 + n, 2) else { unreachable!() };
@@ -60,13 +60,13 @@ fn head(world: &World, name: &str) -> LayerId {
     world.state.volume_by_name(name).unwrap_or_else(|| panic!("there is no {name}")).head
 }
 
-/// Whether a volume shows what it wrote last before the restore.
+/// Returns whether a volume sees `layer`, its head from before the restore.
 fn shows(world: &World, name: &str, layer: LayerId) -> bool {
     let volume = world.state.volume_by_name(name).unwrap_or_else(|| panic!("there is no {name}"));
     world.state.tree(volume.vtree).unwrap().layers.view(volume.head).sees(layer, ByteOffset(0))
 }
 
-/// `v` with a snapshot `a`, backed up; then `a` goes, `b` is taken, and there is a clone of it.
+/// Backs up `v` with snapshot `a`, then takes `b`, deletes `a` and clones `b`.
 fn story() -> (World, Vec<StoredRow>) {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
@@ -86,7 +86,7 @@ fn snapshots_of_after_the_backup_are_there_and_deleted_ones_are_not() {
     let (before, backup) = story();
     let mut world = restored(&backup);
     assert!(world.state.volume_by_name("v@a").is_some() && world.state.volume_by_name("v@b").is_none());
-    // One of them was away, and knows what the backup does. The newer one counts, whoever comes first.
+    // One server was down and knows only the backup's tree. The newer report wins regardless of order.
     let older = known(&State::load(backup.iter().cloned()).unwrap());
     returned(&mut world, &before, [known(&before.state), older]);
     world.ok(end());
@@ -191,7 +191,7 @@ fn a_volume_that_moved_after_the_backup_is_in_its_new_tree_with_its_mappings() {
     }
 }
 
-/// Server `n` starts again, with the groups of one state and the trees of its pool in another.
+/// Restarts server `n`, which reports the placement groups from `groups` and its pool's trees from `trees`.
 fn comes_back(world: &mut World, n: u8, groups: &State, trees: &State) {
     let sorted_pool_id = groups.device(u32::from(n).into()).unwrap().pool.unwrap().get();
     let mut trees = known(trees);
@@ -240,7 +240,7 @@ fn a_report_never_replaces_a_tree_that_is_in_use_and_says_what_is_missing() {
         let mut world = restored_without_catalogs(&backup);
         world.ok(recovery::end(&["s1", "s2"]));
         comes_back(&mut world, 1, &before.state, first);
-        // Nobody serves now, but somebody has.
+        // The pool is unavailable now, but has served IO since the restore.
         let Body::RegisterComponent(mut emptied) = register_sds(1, 77, 3) else { unreachable!() };
         emptied.devices[0].empty = true;
         world.activate_all();
@@ -256,7 +256,8 @@ fn a_report_never_replaces_a_tree_that_is_in_use_and_says_what_is_missing() {
     }
 }
 
-/// After [`story`], `v` moves to a pool `q` on the new servers 3 and 4. The second backup has that pool without devices.
+/// After [`story`], migrates `v` to a pool `q` on the new servers 3 and 4. The second backup has that pool without
+/// devices.
 fn moved_to_a_new_pool(copies: u32) -> (World, [Vec<StoredRow>; 2]) {
     let (mut world, without_pool) = story();
     world.ok(create_pool("q", copies, 8));

@@ -1,5 +1,4 @@
-//! What a leader does about copies and leads, for conversations about them: it looks, says what follows, and what joins is
-//! filled.
+//! Test helpers that play the leader: they plan and apply replica moves and primary transfers, and complete resyncs.
 
 use pflex_proto::ids::{DeviceId, LogTime};
 
@@ -27,13 +26,13 @@ pub(super) fn step(pg: &Pg, from: u32, to: u32) -> proto::CopyMove {
     }
 }
 
-/// What became of each move.
+/// Applies a command and returns the result of each move.
 pub(super) fn results(world: &mut World, body: Body) -> Vec<proto::ProposalResult> {
     let Answer::Reconfigured(answer) = world.ok(body) else { panic!("another answer") };
     answer.results
 }
 
-/// A move that is refused, by itself and with these words.
+/// Asserts that the command's single move is rejected with a reason that contains `words`.
 #[track_caller]
 pub(super) fn refused(world: &mut World, body: Body, words: &str) {
     let before = world.state.clone();
@@ -48,7 +47,8 @@ pub(super) fn words(world: &mut World, body: Body) -> String {
     outcome.error().expect("it is refused").what.clone()
 }
 
-/// These commands, of which each move must be accepted: they were planned for this very state. How many there were.
+/// Applies commands planned for the current state, asserts that every move is accepted, and returns the number of
+/// moves.
 #[track_caller]
 pub(super) fn all_accepted(world: &mut World, bodies: Vec<Body>) -> usize {
     let results: Vec<_> = bodies.into_iter().flat_map(|body| results(world, body)).collect();
@@ -57,7 +57,7 @@ pub(super) fn all_accepted(world: &mut World, bodies: Vec<Body>) -> usize {
     results.len()
 }
 
-/// Everything that a leader would say now; how many copies began to move.
+/// Applies what the leader would propose now, and returns the number of replica moves started.
 pub(super) fn lead(world: &mut World, looks: &mut Looks) -> usize {
     let now = LogTime(world.now);
     let mut leads: Vec<Body> = looks.commands(&world.state, now);
@@ -76,7 +76,7 @@ pub(super) fn lead(world: &mut World, looks: &mut Looks) -> usize {
     moves
 }
 
-/// Looks once a second, and fills what joins, until nothing moves any more; how many copies moved.
+/// Runs the leader once a second and completes resyncs until nothing moves. Returns the number of replica moves.
 pub(super) fn settle(world: &mut World, looks: &mut Looks) -> usize {
     let (mut moves, mut quiet) = (0, 0);
     for _ in 0..3_000 {
@@ -100,7 +100,7 @@ pub(super) fn led_by(world: &World, n: u32) -> usize {
     world.state.all_pgs().filter(|pg| pg.config.primary == Some(DeviceId(n))).count()
 }
 
-/// `n` SDSs with a volume on them, and one more that came after it.
+/// Returns `n` SDSs with a volume, plus an empty SDS added afterwards.
 pub(super) fn and_one(n: u8) -> World {
     let mut world = World::with_sds(n);
     world.ok(create_volume("v", GIB));

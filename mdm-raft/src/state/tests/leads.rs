@@ -1,4 +1,4 @@
-//! Who leads: what a move of a lead may be, and that leads come back to whoever returned or is new, and then stay.
+//! Tests of primary transfers: which are valid, and that returning or new servers get their share and then keep it.
 
 use pflex_proto::ids::{DeviceId, LogTime, Revision};
 
@@ -27,13 +27,13 @@ fn step(pg: &Pg, to: u32) -> proto::LeadMove {
     proto::LeadMove { index: pg.id.index.get(), expected_epoch: pg.config.epoch.get(), to_device_id: to }
 }
 
-/// Says what a leader would now of leads; how many moved.
+/// Applies the primary transfers that the leader would plan now, and returns their number.
 fn lead(world: &mut World, looks: &mut Looks) -> usize {
     let plans = looks.commands(&world.state, LogTime(world.now));
     all_accepted(world, plans)
 }
 
-/// Looks once a second, `seconds` long.
+/// Runs the planner once a second for `seconds`, and returns the number of transfers.
 pub(super) fn watch(world: &mut World, looks: &mut Looks, seconds: u64) -> usize {
     (0..seconds)
         .map(|_| {
@@ -43,7 +43,7 @@ pub(super) fn watch(world: &mut World, looks: &mut Looks, seconds: u64) -> usize
         .sum()
 }
 
-/// `n` SDSs with 64 groups between them, and a volume.
+/// Returns `n` SDSs with 64 placement groups and a volume.
 pub(super) fn cluster(n: u8) -> World {
     let mut world = World::new();
     world.ok(Body::CreateDomain(proto::CreateDomain { name: "d".into(), if_not_exists: false }));
@@ -81,7 +81,7 @@ fn leads_come_back_after_a_maintenance_and_a_restart_and_then_stay() {
         |event: &Event| event.kind == "pg.lead" && event.what.starts_with("leads even out, to device 1 of sds s1");
     assert!(world.state.events_after(Revision(0)).any(told), "no event says it");
 
-    // A restart: it leads again once its copies are in sync, at most so many at a time.
+    // After a restart, the server regains primary roles in batches once its replicas are in sync.
     world.ok(lost(1, 1));
     world.ok(register_sds(1, 11, 2));
     assert_eq!(watch(&mut world, &mut looks, 20), 0, "what is being filled is left alone");
@@ -105,12 +105,12 @@ fn who_comes_and_goes_gets_none_and_nothing_moves_in_doubt() {
         fill_all(&mut world);
         assert_eq!(watch(&mut world, &mut looks, 4), 0);
     }
-    // Lost three times within the hour, it has to stay four times as long.
+    // After three failures within the hour, the server must stay up four times as long.
     assert_eq!(watch(&mut world, &mut looks, 15), 0);
     world.ok(Body::HoldEvictions(proto::HoldEvictions { node_id: 1, why: "many are silent".into() }));
     assert_eq!(watch(&mut world, &mut looks, 30), 0, "the brake holds everything (S23)");
     assert!(watch(&mut world, &mut looks, 60) > 0);
-    // Another leader knows nothing of how long it has stayed.
+    // A new leader does not know how long the server has been up.
     world.ok(enter("s1"));
     world.ok(exit("s1"));
     let mut other = Looks::default();

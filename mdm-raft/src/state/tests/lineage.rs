@@ -1,4 +1,4 @@
-//! What the log can say of its past: which history it is, and what became of volumes that are gone.
+//! Tests of the log's lineage: telling diverged histories apart, and accounting for deleted volumes.
 
 use pflex_proto::{
     followed::{Followed, LeadershipMark},
@@ -28,13 +28,13 @@ fn with_volumes(names: &[&str]) -> World {
     world
 }
 
-/// The last id given out, and those that are neither alive nor deleted.
+/// Returns the last allocated volume id and the ranges that are neither live nor deleted.
 fn accounts(state: &State) -> Option<(u64, Vec<(u64, u64)>)> {
     let (last, unaccounted) = state.accounts_of_volumes()?;
     Some((last.get(), unaccounted.iter().map(|(first, last)| (first.get(), last.get())).collect()))
 }
 
-/// As a member of a build that knows of no lineage leaves its rows: it writes position and cluster without it.
+/// Returns the state as a build without lineage support would store it: the position lacks `keeps_lineage`.
 fn as_older_builds_write(world: &World) -> State {
     const POSITION: &[u8] = b"position";
     let mut store = world.store.clone();
@@ -45,7 +45,8 @@ fn as_older_builds_write(world: &World) -> State {
     State::load(rows).unwrap()
 }
 
-/// What others followed there was a command. Here the number went to an entry of Raft's own, before the leadership had its mark.
+/// In the lost history this revision was a command. Here it is a Raft-internal entry, written before the leadership's
+/// mark.
 #[test]
 fn no_revision_between_an_election_and_the_mark_counts_as_the_leaderships_before() {
     let mut older = with_volumes(&["a"]);
@@ -57,7 +58,7 @@ fn no_revision_between_an_election_and_the_mark_counts_as_the_leaderships_before
     older.revision = lost.get();
     older.ok(begin(8));
     assert_eq!(older.state.judge_followed(&followed), Verdict::Parted);
-    // A command of an earlier build, found in the log: it says less, and all members have the same of it.
+    // A command from an earlier build keeps its weaker meaning, so that all members replay it identically.
     before.ok(Body::BeginLeadership(proto::BeginLeadership { mark: 8, since_last_command: false }));
     assert_eq!(before.state.judge_followed(&followed), Verdict::Has);
 }
@@ -74,7 +75,7 @@ fn histories_that_began_with_the_same_files_are_told_apart() {
     assert_eq!(world.state.judge_followed(&followed), Verdict::Has);
     assert_eq!(older.state.judge_followed(&followed), Verdict::Behind);
 
-    // The files of before count on, and come to the same revision.
+    // The rolled-back MDM continues and reaches the same revision.
     older.ok(begin(8));
     older.ok(begin(8));
     while older.state.revision() <= followed.revision {

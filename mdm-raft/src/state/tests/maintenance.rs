@@ -1,4 +1,4 @@
-//! Maintenance: what is proven when it is entered, what it changes while it lasts, and that it ends.
+//! Tests of maintenance mode: the safety check on entry, the behaviour during maintenance, and the exit.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +52,7 @@ fn leads_leave_with_one_epoch_and_copies_stay_in_sync() {
         let moved = before.config.primary == Some(DeviceId(1));
         assert_eq!(pg.config.epoch.get(), before.config.epoch.get() + u64::from(moved));
     }
-    // Evenly, as far as the places of the copies allow.
+    // Primary roles spread as evenly as the replica placement allows.
     assert!((3..=5).contains(&led_by(&world, 2)) && (3..=5).contains(&led_by(&world, 3)));
     let event = world.state.event(world.state.revision()).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.maintenance", "sds s1"));
@@ -60,7 +60,7 @@ fn leads_leave_with_one_epoch_and_copies_stay_in_sync() {
     let [why] = world.state.why("sds s1").try_into().unwrap();
     assert!(why.state == "in maintenance" && why.causes[1].what.starts_with("it is in maintenance: "), "{why:?}");
 
-    // Said again it is no change.
+    // Repeating the command changes nothing.
     let since = world.state.sds(SdsId(1)).unwrap().maintenance;
     world.now += 5_000;
     world.ok(enter("s1"));
@@ -78,7 +78,7 @@ fn leads_leave_with_one_epoch_and_copies_stay_in_sync() {
 fn nobody_may_go_who_has_the_only_copy_outside_maintenance() {
     let mut world = with(3);
     world.ok(enter("s1"));
-    // Groups between 1 and 2 would have nobody.
+    // Placement groups on SDSs 1 and 2 would have no replica in service.
     let shared = |world: &World, other: u32| {
         let on = |n: u32| move |pg: &&crate::state::model::Pg| pg.config.member(DeviceId(n)).is_some();
         world.state.all_pgs().filter(on(1)).filter(on(other)).map(|pg| pg.id.to_string()).collect::<Vec<_>>()
@@ -90,7 +90,7 @@ fn nobody_may_go_who_has_the_only_copy_outside_maintenance() {
     assert!(refusal.contains(&format!("{} would have no", between.join(", "))), "{refusal}, expected {between:?}");
     assert!(before.all_pgs().eq(world.state.all_pgs()), "a refusal changes nothing");
 
-    // Nor while a copy elsewhere is not in sync yet, even if its server is there.
+    // Also rejected while another replica is out of sync, even if its server is up.
     world.ok(exit("s1"));
     world.ok(lost(3, 3));
     assert_eq!(world.refused(enter("s1")), ErrorCode::Precondition);
@@ -99,7 +99,7 @@ fn nobody_may_go_who_has_the_only_copy_outside_maintenance() {
     fill_all(&mut world);
     world.ok(enter("s1"));
 
-    // Said again, it is about now: the other copies are gone meanwhile.
+    // A repeated command checks the current state, in which the other replicas are down.
     world.ok(lost(2, 2));
     assert_eq!(world.refused(enter("s1")), ErrorCode::Precondition);
     assert!(world.state.is_in_maintenance(SdsId(1)), "it stays as it was");
@@ -134,7 +134,7 @@ fn two_may_be_down_together_where_every_group_keeps_a_third_copy() {
     world.ok(enter("s2"));
     assert!(world.state.all_pgs().all(|pg| pg.config.primary == Some(DeviceId(3))));
     assert_eq!(world.refused(enter("s3")), ErrorCode::Precondition);
-    // Only those in maintenance are left: availability comes first.
+    // Only servers in maintenance are left, and availability comes first.
     world.ok(lost(3, 3));
     assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_some()));
 }
@@ -157,7 +157,7 @@ fn an_absence_that_was_announced_moves_nothing_and_is_no_warning() {
     let pg = world.state.all_pgs().find(|pg| pg.replicas.contains(&DeviceId(1))).unwrap().clone();
     assert_eq!(world.state.outlook(&pg, DeviceId(1), &places), Some(Outlook::Maintenance));
 
-    // Restarted again and again, it is not kept out as one that flaps.
+    // Repeated restarts do not count as flapping.
     let component = Component { kind: Kind::Sds, id: 1 };
     for life in 2..8 {
         world.ok(register_sds(1, life, life.into()));
@@ -167,7 +167,7 @@ fn an_absence_that_was_announced_moves_nothing_and_is_no_warning() {
     assert_eq!(world.state.oscillation_of(component, LogTime(world.now)), [0; 3]);
     assert!(world.state.sds_kept_out(SdsId(1), LogTime(world.now)).is_none());
 
-    // It does not come back: from the end of the maintenance on it is missed like any other.
+    // The server stays down. The rebuild delay starts when the maintenance ends.
     world.ok(exit("s1"));
     assert_eq!(world.state.device(DeviceId(1)).unwrap().lost_at, Some(LogTime(world.now)));
     assert_eq!(moves(&world), 0);

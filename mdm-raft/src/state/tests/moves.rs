@@ -1,5 +1,5 @@
-//! Copies that move between living devices: what a move may be, drains, rebalances, and that no group ever has fewer copies.
-//! That a copy leaves only when as many are in sync as before is part of `check_step`, after every command here.
+//! Tests of replica moves between live devices, drains and rebalances. `check_step` verifies after every command that a
+//! move never reduces the number of in-sync replicas.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,7 @@ pub(super) fn rebalance(pool: &str, planned: u32, cancel: bool) -> Body {
     Body::Rebalance(proto::Rebalance { pool: pool.into(), planned, cancel })
 }
 
-/// A group of which the copy on device 1 moves to device 4, and that group before.
+/// Starts moving a replica from device 1 to device 4. Also returns its placement group (PG) as it was before.
 pub(super) fn on_its_way() -> (World, Pg) {
     let mut world = and_one(3);
     let before = first_on(&world, 1);
@@ -110,14 +110,14 @@ fn a_move_ends_when_its_new_home_is_lost_and_goes_on_when_the_old_one_is() {
     assert_eq!((after.config.primary, &after.config.in_sync), (before.config.primary, &before.config.in_sync));
     assert!(world.state.jobs_of(POOL).all(|job| job.is_finished()));
 
-    // A restart in between is no loss: it joins in its new life.
+    // A restart of the target is no failure: it joins in its new incarnation.
     let (mut world, before) = on_its_way();
     world.ok(register_sds(4, 44, 2));
     assert_eq!(now(&world, &before).leaving, Some(DeviceId(1)));
     filled(&mut world, before.id);
     assert_eq!(now(&world, &before).leaving, None);
 
-    // The old copy is lost: one copy is missing, and it is the new one that is filled.
+    // The source fails: one replica is missing, and the target is the one to resync.
     let (mut world, before) = on_its_way();
     world.ok(lost(1, 1));
     let moving = now(&world, &before);
@@ -134,7 +134,7 @@ fn a_move_ends_when_its_new_home_is_lost_and_goes_on_when_the_old_one_is() {
     let after = now(&world, &before);
     assert_eq!((after.leaving, after.is_whole(), after.replicas.contains(&DeviceId(1))), (None, true, false));
 
-    // Back before that, it is a copy as before, and leaves when the new one is there.
+    // If the source returns first, it is a normal replica and leaves when the target is in sync.
     let (mut world, before) = on_its_way();
     world.ok(lost(1, 1));
     world.ok(returned(1, 1, 1));
@@ -142,7 +142,7 @@ fn a_move_ends_when_its_new_home_is_lost_and_goes_on_when_the_old_one_is() {
     let after = now(&world, &before);
     assert_eq!((after.leaving, after.config.in_sync.len()), (None, 2));
 
-    // Nobody serves: nothing can be filled, and whoever has the data keeps its place.
+    // The PG has no primary: no resync is possible, and the replicas with data stay assigned.
     let (mut world, before) = on_its_way();
     for n in before.replicas.iter().map(|device| device.get() as u8) {
         world.ok(lost(n, n));
@@ -151,7 +151,8 @@ fn a_move_ends_when_its_new_home_is_lost_and_goes_on_when_the_old_one_is() {
     assert_eq!((&after.replicas, after.leaving, after.config.primary), (&before.replicas, None, None));
 }
 
-/// The newcomer is in sync, another copy is missing, and now the old one drops out: it has its place until all are there.
+/// The target is in sync, another replica is missing, and the source drops out. The source stays assigned until the PG
+/// is complete.
 #[test]
 fn a_move_is_not_over_while_a_copy_besides_the_old_one_is_missing() {
     let (mut world, before) = on_its_way();
@@ -183,7 +184,7 @@ fn a_move_is_not_over_while_a_copy_besides_the_old_one_is_missing() {
     assert_eq!((places, after.leaving, after.is_whole()), (BTreeSet::from([other.into(), 4]), None, true));
 }
 
-/// S11: the newcomer has every acknowledged write, and who goes on alone has answered nothing yet.
+/// S11: the target has every acknowledged write, and the remaining replica has not served alone yet.
 #[test]
 fn a_newcomer_that_is_lost_with_everything_may_be_chosen_until_others_answer_without_it() {
     for answers in [false, true] {
@@ -256,7 +257,7 @@ fn moves_that_may_not_be_are_refused_by_themselves() {
     world.ok(drain("s1"));
     refused(&mut world, move_live(balance, vec![step(&pg, 1, 4)]), "device 1 is being drained");
     world.ok(cancel("s1"));
-    // One at a time of a group, and none while it lacks something.
+    // A PG moves one replica at a time, and none while it is degraded.
     let two =
         vec![step(&pg, 1, 4), proto::CopyMove { expected_epoch: pg.config.epoch.get() + 1, ..step(&pg, other, third) }];
     let answers = results(&mut world, move_live(balance, two));
@@ -387,7 +388,7 @@ fn a_rebalance_that_is_asked_for_is_a_job_and_ends() {
     world.ok(rebalance("p", 0, false));
     assert_eq!(world.state.open_job(POOL, JobKind::Rebalance), None, "nothing is to do");
 
-    // One whose plan came to nothing is closed by the leader, and one that is cancelled at once.
+    // The leader closes a rebalance that has nothing to move, and a cancel closes it at once.
     world.ok(rebalance("p", 7, false));
     assert_eq!(settle(&mut world, &mut looks), 0);
     assert_eq!(world.state.open_job(POOL, JobKind::Rebalance), None);
@@ -413,10 +414,10 @@ fn a_rebalance_that_an_operator_ended_does_not_begin_again_by_itself() {
     assert!(world.reloaded() == world.state);
     let why = world.state.why("pool p").remove(0);
     assert!(why.causes.iter().any(|cause| cause.what.starts_with("an operator ended its rebalance")), "{why:?}");
-    // What the planner had under way does not begin it either.
+    // Moves that the planner had in flight do not restart it either.
     let late = move_live(proto::MoveKind::Balance, vec![step(&first_on(&world, 1), 1, 4)]);
     assert_eq!(world.refused(late), ErrorCode::Precondition);
-    // Until he asks, or a device comes.
+    // It restarts only on request or when a device is added.
     world.ok(rebalance("p", 4, false));
     assert!(settle(&mut world, &mut looks) > 0);
     assert!(!world.state.pool(POOL).unwrap().left_alone);
@@ -486,8 +487,8 @@ fn random_cluster(rng: &mut rand_chacha::ChaCha8Rng) -> (World, u8) {
 #[test]
 fn random_clusters_are_drained_and_evened_out_whatever_is_lost_meanwhile() {
     let (mut moved, mut drained) = (0, 0);
-    // The first drained a server without copies, which was the only place for those of another drain; the second ended a
-    // protected maintenance while copies moved.
+    // Regression seeds. The first drained an empty server that was the only target of another drain; the second ended a
+    // protected maintenance during moves.
     for seed in Seeds::half_fixed(12).and(&[7_852_649_413_165_574_974, 1_096_376_937_231_545_360]) {
         let mut rng = rng(seed);
         let (mut world, count) = random_cluster(&mut rng);
@@ -524,7 +525,7 @@ fn random_clusters_are_drained_and_evened_out_whatever_is_lost_meanwhile() {
                 filled(&mut world, *group);
             }
         }
-        // Everybody is there, and whoever is to go goes.
+        // Bring all servers back, so that the remaining drains can finish.
         for n in 1..=count {
             drop(world.say(exit(&format!("s{n}"))));
             let life = world.state.devices_of(SdsId(n.into())).map(|device| device.id.get()).collect::<Vec<_>>();
@@ -535,7 +536,7 @@ fn random_clusters_are_drained_and_evened_out_whatever_is_lost_meanwhile() {
             }));
         }
         world.now += 4_000_000;
-        // A rebalance that was ended by hand does not begin by itself.
+        // A cancelled rebalance does not restart by itself.
         world.ok(rebalance("p", 3, false));
         settle(&mut world, &mut looks);
         assert!(world.state.all_jobs().all(|job| job.is_finished()), "seed {seed}: {:?}", world.state.why("pool p"));

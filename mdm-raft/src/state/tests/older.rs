@@ -1,4 +1,4 @@
-//! S26: a copy that came back with older files leads nothing, whoever is left.
+//! Tests of S26: a replica that returns with rolled-back files never stays primary, even if no other is alive.
 
 use pflex_proto::ids::{DeviceId, Revision};
 
@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// Three SDSs, a volume, and a group whose primary is on 1 and backup on 2.
+/// Returns three SDSs with a volume, and a placement group with its primary on SDS 1 and its secondary on SDS 2.
 fn three() -> (World, u32) {
     let mut world = World { primaries_wait: true, ..World::with_sds(3) };
     world.ok(create_volume("v", GIB));
@@ -19,7 +19,7 @@ fn three() -> (World, u32) {
     (world, pg)
 }
 
-/// What a primary says of a copy.
+/// Builds a primary's report that the replica on `device` lacks committed writes.
 fn older(pg: &Pg, device: u32) -> proto::Proposal {
     proto::Proposal {
         pool_id: pg.id.pool.get(),

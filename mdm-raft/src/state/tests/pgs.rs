@@ -1,4 +1,4 @@
-//! Conversations about placement groups: who serves after what.
+//! Tests of placement group (PG) reconfiguration after failures, restarts and proposals.
 
 use pflex_proto::ids::{DeviceId, Epoch, Revision, VolatilityId};
 
@@ -21,7 +21,8 @@ fn proposal(index: u32, epoch: u64, in_sync: &[(u32, u64)], primary: u32) -> pro
     }
 }
 
-/// Three SDSs, a volume (so that nothing is placed anew), and a group whose primary is on 1 and backup on 2.
+/// Returns three SDSs with a volume, which fixes the placement, and a PG with its primary on SDS 1 and its secondary on
+/// SDS 2.
 fn three() -> (World, u32, u64) {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));

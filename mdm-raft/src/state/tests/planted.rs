@@ -1,4 +1,4 @@
-//! Every check is shown to fail: a bug is planted in a good state and `check` or `check_step` must name it.
+//! Tests of the invariant checks: each injects a fault into a valid state, which `check` or `check_step` must report.
 
 use pflex_proto::ids::{
     ByteCount, ClientId, DeviceId, Epoch, KeyId, LayerId, LogTime, PgId, PgIndex, PoolId, Revision, SdcId, SdsId,
@@ -23,11 +23,11 @@ use crate::{
 };
 
 const DONE: (PoolId, JobId) = (POOL, JobId(1));
-/// Waits for the third SDS.
+/// The rebuild that waits for the third SDS.
 const REBUILD: (PoolId, JobId) = (POOL, JobId(2));
-/// Of volume 1, which is in tree 1.
+/// A snapshot of volume 1, in tree 1.
 const SNAPSHOT: VolumeId = VolumeId(3);
-/// Volume 2 is in it.
+/// The open snapshot barrier of volume 2.
 const OPEN: CutId = CutId(2);
 const PG: PgId = PgId { pool: POOL, index: PgIndex(0) };
 
@@ -49,7 +49,7 @@ fn good() -> State {
     world.say_once(request, create_sdc("d"));
     world.ok(create_volume("w", GIB));
     super::cuts::take(&mut world, &[("v", "monday")]);
-    // One rebuild that is done, and one that has done something and waits.
+    // One finished rebuild, and one that is partly done and waiting.
     world.ok(lost(2, 2));
     world.ok(returned(2, 2, 1));
     fill_all(&mut world);
@@ -106,7 +106,7 @@ fn check_finds_bad_groups() {
     found(|s| drop(s.devices.remove(DeviceId(1))), "not there");
     found(|s| s.devices.update(DeviceId(1), |d| d.alive = false), "not an in-sync copy that is alive");
     found(|s| s.devices.update(DeviceId(1), |d| d.lost_at = Some(LogTime(7))), "alive and lost");
-    // A copy that moves to nowhere, to where another one is, and from where none is; one place too many.
+    // Moves without a target, onto another replica and from a non-replica; then one replica too many.
     found(|s| s.pgs.update(PG, |pg| pg.leaving = Some(pg.replicas[0])), "replicas");
     found(
         |s| {
@@ -128,7 +128,7 @@ fn check_finds_bad_groups() {
     );
     found(|s| s.pgs.update(PG, |pg| pg.replicas.push(DeviceId(3))), "replicas");
     found(|s| s.sums.moving.entry(POOL).or_default().extend([(DeviceId(1), 1)]), "no rebalance");
-    // A move without regard to who is in sync.
+    // A move that ignores the in-sync set.
     found(
         |s| {
             s.pgs.update(PG, |pg| {
@@ -169,7 +169,7 @@ fn check_finds_bad_names_volumes_sessions_and_tokens() {
     found(|s| s.pools.update(POOL, |pool| pool.used = false), "placed anew");
 }
 
-/// A rebuild that differs from the groups in any way is found: they are what it is derived from.
+/// Rebuild jobs are derived from the placement groups (PGs), so any difference must be found.
 #[test]
 fn check_finds_bad_rebuilds() {
     found(|s| s.sums.missing.clear(), "differ from the groups");
@@ -199,7 +199,7 @@ fn check_finds_bad_rebuilds() {
         },
         "no such pool",
     );
-    // A group that became whole without anybody noticing.
+    // PGs become fully redundant without the job being updated.
     found(
         |s| {
             let all: Vec<PgId> = s.pgs.values().map(|pg| pg.id).collect();
@@ -275,7 +275,7 @@ fn check_finds_what_writes_over_a_snapshot_and_trees_that_are_not_kept() {
     found(|s| s.cuts.update(OPEN, |cut| cut.volumes[0].name = "v".into()), "which is there");
 }
 
-/// L4, L5 and L12, and that nothing anybody sees changes.
+/// Covers L4, L5 and L12, and that the data visible to a volume never changes.
 #[test]
 fn check_step_finds_cuts_that_go_on_and_trees_that_forget() {
     const TREE: VtreeId = VtreeId(1);
@@ -329,7 +329,7 @@ fn check_finds_secrets_that_do_not_fit_their_tokens() {
     assert!(state.check().unwrap_err().contains("outlives its secret"));
 }
 
-/// S14: under the volatility id of before.
+/// Restarts all replicas of a writeback PG without changing its volatility id (S14).
 fn all_restart(state: &mut State) {
     state.pools.update(POOL, |pool| pool.write_policy = WritePolicy::Writeback);
     state.pgs.update(PG, |pg| {
@@ -354,11 +354,11 @@ fn check_step_finds_what_does_not_grow() {
         (|s| s.devices.update(DeviceId(1), |d| d.incarnation.0 = 0), "older life"),
         (|s| s.devices.update(DeviceId(1), |d| d.alive = false), "nobody knows since when"),
         (|s| s.devices.update(DeviceId(3), |d| d.lost_at = Some(LogTime(5))), "since another time"),
-        // The third is away, so the first has the only copy of some groups.
+        // The third SDS is down, so the first has the only replica of some PGs.
         (|s| s.sds.update(1.into(), |sds| sds.maintenance = Some(Moment::default())), "has the only copy"),
         (enter_and_lead, "leads pg"),
         (give_up_in_sync, "gave up the place of a copy that was in sync"),
-        // A doubling that forgets something.
+        // Incomplete PG splits.
         (|s| s.pools.update(POOL, |pool| pool.first_pg_count = 4), "made with another number"),
         (|s| s.pools.update(POOL, |pool| pool.pg_count = 4), "from 8 groups to 4"),
         (|s| s.pools.update(POOL, |pool| pool.pg_count = 16), "groups of an epoch of before"),
@@ -374,7 +374,7 @@ fn check_step_finds_what_does_not_grow() {
     }
 }
 
-/// Everything is in sync on another SDS, and the one that may stop leads on.
+/// Puts an SDS into maintenance that has no sole replica but keeps its primary roles.
 fn enter_and_lead(state: &mut State) {
     let alone: Vec<PgId> = state.pgs.values().filter(|pg| pg.config.in_sync.len() == 1).map(|pg| pg.id).collect();
     for id in alone {
@@ -383,13 +383,13 @@ fn enter_and_lead(state: &mut State) {
     state.sds.update(1.into(), |sds| sds.maintenance = Some(Moment::default()));
 }
 
-/// A doubling, and one half of a group is something else.
+/// Splits the pool, then corrupts one child with `plant`.
 fn double_but(state: &mut State, plant: impl FnOnce(&mut Pg)) {
     state.double(POOL);
     state.pgs.update(PgId { index: PgIndex(8), ..PG }, plant);
 }
 
-/// A move of a copy that is in sync: its writes may be nowhere else.
+/// Reassigns an in-sync replica, whose writes might exist nowhere else.
 fn give_up_in_sync(state: &mut State) {
     let in_sync = |pg: &&Pg| pg.config.in_sync.len() == 2;
     let pg = state.pgs.values().find(in_sync).expect("some are whole").clone();

@@ -1,4 +1,4 @@
-//! Conversations about forced promotion (S12).
+//! Tests of forced promotion (S12).
 
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, VolatilityId};
 
@@ -28,7 +28,7 @@ fn tokens() -> Body {
     Body::IssueTokens(proto::IssueTokens { sdc_id: 1, process_id: vec![1; 16], volume_ids: vec![1], plans: vec![] })
 }
 
-/// A group whose in-sync copy, on 1, is away; the copy on 2 is alive and misses writes.
+/// Returns a placement group whose in-sync replica on SDS 1 is down, while the replica on SDS 2 is alive but stale.
 pub(super) fn away() -> (World, u32) {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
@@ -66,7 +66,7 @@ fn a_stale_copy_is_promoted_only_through_a_freeze_and_the_loss_is_named() {
     let Answer::TokensIssued(issued) = world.ok(tokens()) else { panic!() };
     assert_eq!(issued.token_ids.len(), 1, "the pool is in use again");
 
-    // The old copy comes back, even as the same process, and is stale.
+    // The old replica returns and is stale, even though it is the same process.
     world.ok(returned(1, 1, 1));
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)]);
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(2)));

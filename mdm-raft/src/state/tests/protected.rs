@@ -1,4 +1,4 @@
-//! Protected maintenance: every copy is elsewhere before a server may stop, and comes back afterwards.
+//! Tests of protected maintenance: all replicas move away before a server may stop, and return afterwards.
 
 use pflex_proto::ids::{DeviceId, Revision, SdsId};
 
@@ -48,7 +48,7 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
         let held = on(&world, 1);
         let job = world.state.open_job(POOL, JobKind::Drain).unwrap();
         assert_eq!(job.groups_left as usize, held);
-        // Said again it is no change.
+        // Repeating the command changes nothing.
         let since = world.state.sds(SdsId(1)).unwrap().protected;
         world.now += 1_000;
         world.ok(protect("s1"));
@@ -65,7 +65,7 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
         assert_eq!(entered.count(), 1, "it is entered once");
         assert!(world.reloaded() == world.state);
 
-        // It is away, and back, and nothing is made of it.
+        // The server stops and returns without triggering a rebuild.
         world.ok(lost(1, 1));
         assert!(world.state.all_jobs().all(|job| job.kind != JobKind::Rebuild), "nothing is missing");
         world.ok(register_sds(1, 11, 2));
@@ -83,7 +83,7 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
     }
 }
 
-/// Its maintenance is ended while it is down, or it is lost again before anything has come back.
+/// The maintenance ends while the server is down, or the server fails again before any replica has returned.
 #[test]
 fn what_left_comes_back_when_its_server_does_whatever_rebalance_auto_is() {
     for (down_at_exit, auto) in [(true, 0), (true, 1), (false, 0), (false, 1)] {
@@ -134,7 +134,7 @@ fn an_operator_who_ends_the_rebalance_ends_what_comes_back() {
     settle(&mut world, &mut looks);
     assert_eq!(on(&world, 1), 0);
 
-    // One that is taken out for good is owed nothing when that is given up.
+    // A permanent drain clears the pending refill, even if the drain is then cancelled.
     world.ok(protect("s1"));
     world.ok(exit("s1"));
     assert!(world.state.device(DeviceId(1)).unwrap().owed);
@@ -158,10 +158,10 @@ fn it_is_refused_when_the_others_cannot_take_the_copies() {
     let used = vec![proto::PoolUse { pool_id: POOL.get(), bytes: 21 * GIB }];
     let full = proto::EnterMaintenance { name: "s1".into(), protected: true, used, prepared: false };
     assert!(words(&mut world, Body::EnterMaintenance(full)).contains("its copies hold 22548578304"));
-    // Who is in maintenance takes none.
+    // A server in maintenance is no target for the replicas.
     world.ok(enter("s3"));
     assert!(words(&mut world, protect("s1")).contains("1 would be left"));
-    // And one with copies in place has another promise.
+    // A server in ordinary maintenance keeps its replicas, so it cannot switch to protected maintenance.
     assert!(words(&mut world, protect("s3")).contains("keep their places there; exit that first"));
     assert_eq!(world.refused(protect("s9")), ErrorCode::NotFound);
 }
@@ -181,7 +181,7 @@ fn exit_ends_it_at_any_time_and_what_has_moved_comes_back() {
     assert!(world.state.all_pgs().all(|pg| pg.leaving.is_none() && pg.is_whole()));
     settle(&mut world, &mut looks);
     assert_eq!(on(&world, 1), held);
-    // What the leader said too late enters nobody.
+    // A late command from the leader does not enter maintenance.
     let late = proto::EnterMaintenance { name: "s1".into(), protected: true, prepared: true, used: Vec::new() };
     assert_eq!(world.refused(Body::EnterMaintenance(late)), ErrorCode::Stale);
     assert_eq!(world.refused(exit("s1")), ErrorCode::Precondition);
@@ -194,11 +194,11 @@ fn a_server_that_is_lost_while_it_is_prepared_is_given_up_at_once_and_may_be_hur
     settle(&mut world, &mut looks);
     world.ok(protect("s1"));
     world.ok(lost(1, 1));
-    // No `rebuild.delay_ms`: its copies were to go anyhow.
+    // `rebuild.delay_ms` does not apply, because the replicas were to move anyway.
     settle(&mut world, &mut looks);
     assert!(world.state.is_in_maintenance(SdsId(1)) && on(&world, 1) == 0);
 
-    // Somebody cannot wait: the ordinary one, for what has not moved.
+    // An operator who cannot wait enters ordinary maintenance, which keeps the remaining replicas in place.
     let mut world = and_one(3);
     world.ok(protect("s1"));
     world.ok(enter("s1"));
@@ -215,7 +215,7 @@ fn a_drain_for_good_and_a_protected_maintenance_are_apart() {
     settle(&mut world, &mut looks);
     world.ok(protect("s1"));
     assert!(words(&mut world, cancel("s1")).contains("`pflex sds maintenance exit` ends that"));
-    // Drained meanwhile: it stays so when the maintenance is over.
+    // A permanent drain started meanwhile outlasts the maintenance.
     world.ok(drain("s1"));
     settle(&mut world, &mut looks);
     world.ok(exit("s1"));
@@ -223,7 +223,7 @@ fn a_drain_for_good_and_a_protected_maintenance_are_apart() {
     assert_eq!((on(&world, 1), world.state.is_draining(DeviceId(1))), (0, true));
     world.ok(cancel("s1"));
 
-    // The other way round, and its drain cancelled in the middle.
+    // The reverse order, with the permanent drain cancelled midway.
     settle(&mut world, &mut looks);
     world.ok(drain("s1"));
     world.ok(protect("s1"));
@@ -231,7 +231,7 @@ fn a_drain_for_good_and_a_protected_maintenance_are_apart() {
     assert!(all_drain(&world, 1), "it is wanted empty still");
     settle(&mut world, &mut looks);
     assert!(world.state.is_in_maintenance(SdsId(1)));
-    // A device that comes gets nothing before it is over.
+    // A device added during the maintenance receives no replicas until it ends.
     let Body::RegisterComponent(mut start) = register_sds(1, 1, 1) else { unreachable!() };
     start.devices.push(opened(101, 1));
     world.ok(Body::RegisterComponent(start));
@@ -253,7 +253,7 @@ fn a_pool_without_volumes_and_a_server_without_copies_wait_for_nobody() {
     world.ok(protect("s4"));
     assert!(world.state.is_in_maintenance(SdsId(4)));
     world.ok(exit("s4"));
-    // One copy of each chunk: nothing else would let it be stopped.
+    // With a single replica, only protected maintenance allows the server to stop.
     world.ok(delete(proto::Object::Pool, "p"));
     world.ok(create_pool("q", 1, 8));
     for n in 1..=2_u8 {

@@ -1,7 +1,7 @@
-//! Random conversations over every command. A failure prints its seed; `PFLEX_TEST_SEED` runs one again.
+//! Random command sequences over every command. A failure prints its seed; `PFLEX_TEST_SEED` reruns one.
 //!
-//! Each apply runs `check` and `check_step` (debug builds). On top, after any prefix: the rows written so far load to
-//! the same state, and a second machine fed the same log has the same state, outcomes and rows.
+//! Each apply runs `check` and `check_step` (debug builds). In addition, the rows written after any prefix load to the
+//! same state, and a second state machine fed the same log has the same state, outcomes and rows.
 
 use std::collections::BTreeMap;
 
@@ -34,19 +34,19 @@ use crate::{
 
 const STEPS: usize = 250;
 
-/// What the conversation remembers of what it said, to be able to say it again, late or wrongly.
+/// The generator's record of earlier commands, used to repeat them late or with errors.
 #[derive(Default)]
 struct Memory {
     /// Process and incarnation of each SDS's last start.
     starts: BTreeMap<u8, (u8, u64)>,
-    /// Next sequence of the session, and its client.
+    /// The session's client id and next sequence number.
     client: Option<(u64, u64)>,
     /// The last request in the session, for a retry.
     last: Option<(Request, Body, crate::command::Outcome)>,
     processes: u8,
-    /// A planted bug: the session table forgets before a retry comes.
+    /// Injected bug: the session table drops an outcome before the retry.
     forgets: bool,
-    /// Volumes have snapshots.
+    /// Generate snapshot commands too.
     snapshots: bool,
 }
 
@@ -112,7 +112,7 @@ fn a_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
         in_sync.retain(|_| rng.random_bool(0.6));
     }
     let late = u64::from(rng.random_bool(0.1));
-    // Now and then a copy turns out to be older (S26).
+    // Occasionally report a replica as rolled back (S26).
     let older = pg.config.in_sync.choose(rng).filter(|_| rng.random_bool(0.1));
     Some(Body::ReconfigurePgs(proto::ReconfigurePgs {
         sds_id: primary.sds.get(),
@@ -137,7 +137,7 @@ fn a_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     }))
 }
 
-/// Somebody comes, logs in, is changed, makes a key or goes; or a process joins.
+/// Generates a user, login, API key or join command.
 fn a_person(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let who = name(rng, "u", 3);
     let id = world.state.user_by_name(&who).map_or(rng.random_range(0..2), |user| user.id.0);
@@ -152,7 +152,7 @@ fn a_person(rng: &mut ChaCha8Rng, world: &World) -> Body {
     }
 }
 
-/// Somebody makes a token, or comes with one: mostly the newest.
+/// Generates a CA rotation, a join token, or a join with the newest token.
 fn a_joiner(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let parts = [proto::Part::Mdm, proto::Part::Sds, proto::Part::Sdc];
     let part = *parts.choose(rng).expect("there are three");
@@ -164,7 +164,7 @@ fn a_joiner(rng: &mut ChaCha8Rng, world: &World) -> Body {
     }
 }
 
-/// Mostly the number that comes next, as long as checks stay cheap; now and then the present one, or nonsense.
+/// Generates a PG split: usually the next count while checks stay cheap, sometimes the current or an invalid one.
 fn a_doubling(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let now = world.state.pool_by_name("p").map_or(8, |pool| pool.pg_count);
     double(match rng.random_range(0..4_u32) {
@@ -175,7 +175,7 @@ fn a_doubling(rng: &mut ChaCha8Rng, world: &World) -> Body {
     })
 }
 
-/// A step of a rotation of the secret: mostly the one that is due, now and then another.
+/// Generates a secret rotation step: usually the one that is due, sometimes another.
 fn a_rotation(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let due = match (world.state.next_key(), world.state.retiring_key()) {
         (Some(key), _) => sign(key.get()),
@@ -190,7 +190,7 @@ fn a_rotation(rng: &mut ChaCha8Rng, world: &World) -> Body {
     }
 }
 
-/// What a leader may conclude of lost copies: mostly its plan, now and then nonsense, or something it saw long ago.
+/// Generates moves of lost replicas: usually the leader's plan, sometimes an invalid or stale move.
 fn a_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     let later = LogTime(world.now + rng.random_range(0..1_200_000_u64));
     let planned = Homeless::all(&world.state, later).first().and_then(Homeless::command);
@@ -208,7 +208,7 @@ fn a_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     Some(move_copies(vec![step]))
 }
 
-/// What a leader may begin to move that has seen everybody for an hour.
+/// Returns the moves that a leader would plan after all servers have been up for an hour.
 fn planned_move(world: &World) -> Option<Body> {
     let later = LogTime(world.now + 3_600_000);
     let mut looks = Looks::default();
@@ -217,7 +217,7 @@ fn planned_move(world: &World) -> Option<Body> {
     Moving::all(&world.state, &looks, later).first().and_then(|pool| pool.command().0)
 }
 
-/// A living copy that moves: mostly a plan, else something like one. Plans are made only to be followed: they cost.
+/// Generates a live replica move: usually planned, otherwise random. Planning is costly, so it runs only when used.
 fn a_live_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     if rng.random_bool(0.7)
         && let Some(planned) = planned_move(world)
@@ -236,7 +236,7 @@ fn a_live_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     Some(move_live(kind, vec![step]))
 }
 
-/// What an operator may say about copies that are to move.
+/// Generates an operator's drain, cancel or rebalance command.
 fn a_drain(rng: &mut ChaCha8Rng) -> Body {
     match rng.random_range(0..8_u32) {
         0..=1 => drain(&name(rng, "s", 5)),
@@ -246,7 +246,7 @@ fn a_drain(rng: &mut ChaCha8Rng) -> Body {
     }
 }
 
-/// A lead that moves: mostly one that may, now and then nonsense.
+/// Generates a primary transfer: usually valid, sometimes not.
 fn a_lead(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     let pgs: Vec<_> = world.state.all_pgs().collect();
     let pg = *pgs.choose(rng)?;
@@ -258,7 +258,7 @@ fn a_lead(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     Some(move_leads(vec![proto::LeadMove { index: pg.id.index.get(), expected_epoch: epoch, to_device_id: to }]))
 }
 
-/// What one look may conclude, some of it wrong, late or said twice.
+/// Generates the verdicts of one failure detection scan, some of them wrong, stale or duplicated.
 fn a_look(rng: &mut ChaCha8Rng, memory: &Memory) -> Body {
     let verdicts: Vec<Body> = (0..rng.random_range(1..=5))
         .map(|_| {
@@ -271,7 +271,7 @@ fn a_look(rng: &mut ChaCha8Rng, memory: &Memory) -> Body {
     judge(verdicts)
 }
 
-/// A device that its SDS does not use, mostly after a start without it.
+/// Generates an SDS's refusal of its device.
 fn a_refusal(rng: &mut ChaCha8Rng, memory: &Memory) -> Body {
     let n = rng.random_range(1..=5_u8);
     let Body::RefuseDevice(mut refuse) = refuse(n, memory.starts.get(&n).map_or(0, |start| start.0)) else {
@@ -281,7 +281,7 @@ fn a_refusal(rng: &mut ChaCha8Rng, memory: &Memory) -> Body {
     Body::RefuseDevice(refuse)
 }
 
-/// Snapshots and clones, and what leads to them; mostly of what is there, and mostly at the attempt that is open.
+/// Generates a snapshot, clone or related command, usually for existing volumes and the open attempt.
 fn a_snapshot(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let volumes: Vec<&str> = world.state.all_volumes().map(|volume| volume.name.as_str()).collect();
     let snapshots: Vec<&str> = volumes.iter().copied().filter(|name| name.contains('@')).collect();
@@ -332,7 +332,7 @@ fn a_snapshot(rng: &mut ChaCha8Rng, world: &World) -> Body {
 }
 
 fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut Memory) -> Body {
-    // Beside everything else, so that earlier seeds still say the same otherwise.
+    // Drawn separately, so that seeds without snapshots keep their command sequences.
     if memory.snapshots && rng.random_bool(0.25) {
         return a_snapshot(rng, world);
     }
@@ -374,7 +374,7 @@ fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut Memory) -> Body {
                     })
                     .collect(),
             }),
-            // What an earlier build would have kept: refused.
+            // Obsolete commands of an earlier build, which are rejected.
             12 => Body::CreateSnapshot(proto::CreateSnapshot { volume: name(rng, "v", 6), name: name(rng, "snap", 3) }),
             13 => {
                 let state = rng.random_range(1..=4);
@@ -439,7 +439,7 @@ fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut Memory) -> Body {
     }
 }
 
-/// Says the body, half of the time in a session; then a retry must return the same and change nothing.
+/// Applies a command, half of the time in a session, where a retry must return the same outcome and change nothing.
 fn say(rng: &mut ChaCha8Rng, world: &mut World, memory: &mut Memory, body: Body, seed: u64) {
     let Some((client, sequence)) = memory.client.filter(|_| rng.random_bool(0.5)) else {
         world.say(body);
@@ -467,20 +467,20 @@ fn epochs(world: &World) -> BTreeMap<PgId, Epoch> {
     world.state.all_pgs().map(|pg| (pg.id, pg.config.epoch)).collect()
 }
 
-/// Groups with a copy on its way, and where it goes.
+/// Returns the PGs with a move in progress, and each move's target.
 fn moving(world: &World) -> BTreeMap<PgId, DeviceId> {
     world.state.all_pgs().filter_map(|pg| Some((pg.id, pg.newcomer()?))).collect()
 }
 
-/// Whether a copy that was on its way is there.
+/// Returns whether a move to `to` has completed.
 fn arrived(world: &World, id: PgId, to: &DeviceId) -> bool {
     world.state.pg(id).is_some_and(|pg| pg.leaving.is_none() && pg.config.member(*to).is_some())
 }
 
 /// Seeds that once broke an invariant:
-/// - a pool placed anew gave a group the same copies in another order, at the same epoch.
+/// - placing a pool again gave a PG the same replicas in another order, at the same epoch.
 const FOUND_SOMETHING: [u64; 2] = [3_272_999_997_917_134_188, 15_987_741_648_490_182_168];
-/// Seeds in which a living copy moves. One in twenty does, so that sixty of them may all miss it.
+/// Seeds in which a live replica moves. Only one seed in twenty does, so sixty random ones may all miss it.
 const MOVES_A_LIVING_COPY: [u64; 2] = [6_400_895_759_778_662_797, 12_453_840_752_613_937_716];
 
 #[test]
@@ -503,7 +503,7 @@ fn a_session_table_that_forgets_is_found_out() {
     }
 }
 
-/// S21: whatever was issued and has not expired can be verified.
+/// Returns whether every unexpired token can still be verified (S21).
 fn tokens_verify(world: &World) -> bool {
     let live = world.state.tokens.values().filter(|token| token.expires.get() >= world.now);
     live.into_iter().all(|token| world.state.secret(token.key).is_some())
@@ -512,11 +512,11 @@ fn tokens_verify(world: &World) -> bool {
 #[test]
 fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
     let (mut conversations, mut rotations) = (0, 0);
-    // Not vacuous: some conversations lose copies and fill them again.
+    // Guard against a vacuous test: some runs must lose and rebuild replicas.
     let mut rebuilds = 0;
     let (mut moves, mut arrivals, mut leads, mut rests, mut doublings) = (0, 0, 0, 0, 0);
     let (mut made, mut void) = (0, 0);
-    // Every other one in a writeback pool, where who has forgotten is followed as well (S14).
+    // Every other run uses a writeback pool, which also tracks lost unflushed writes (S14).
     let policies = [proto::WritePolicy::Sync, proto::WritePolicy::Writeback];
     let found =
         FOUND_SOMETHING.into_iter().chain(MOVES_A_LIVING_COPY).flat_map(|seed| policies.map(|policy| (seed, policy)));
@@ -526,7 +526,7 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
         let mut twin_rng = crate::testing::rng(seed);
         let (mut world, mut twin) = (World::with_policy(4, policy), World::with_policy(4, policy));
         let (mut memory, mut twin_memory) = (start(&mut world), start(&mut twin));
-        // Half of them, in pools of either kind.
+        // Half of the runs take snapshots, under both write policies.
         let snapshots = seed & 2 != 0 && !FOUND_SOMETHING.iter().chain(&MOVES_A_LIVING_COPY).any(|old| *old == seed);
         (memory.snapshots, twin_memory.snapshots) = (snapshots, snapshots);
         for step in 0..STEPS {
@@ -553,7 +553,7 @@ fn any_conversation_keeps_the_invariants_and_can_be_reloaded_anywhere() {
             }
             if rng.random_bool(0.1) {
                 assert!(world.reloaded() == world.state, "seed {seed}, step {step}: the rows are another state");
-                // And it goes on from there.
+                // Continue from the reloaded state.
                 world.state = world.reloaded();
             }
 

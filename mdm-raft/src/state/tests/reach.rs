@@ -1,4 +1,4 @@
-//! Servers that clients do not reach: who is told what, and who leads.
+//! Tests of servers that clients cannot reach: the events and status shown, and the effect on primary placement.
 
 use super::{
     health,
@@ -12,7 +12,7 @@ use crate::{
     upkeep::leads::Looks,
 };
 
-/// A client says that it does not reach these servers, where IO of these volumes waits.
+/// Builds a client's report that it cannot reach `servers`, with IO to `volumes` waiting.
 pub(super) fn judge(sdc: u32, servers: &[u32], volumes: &[u64]) -> Body {
     let unreached = |sds: &u32| proto::UnreachedSds {
         sds_id: *sds,
@@ -54,11 +54,11 @@ fn a_client_that_does_not_reach_a_server_is_named_with_volume_server_and_time() 
     assert_eq!(world.state.unreached().count(), 1, "of what status says");
     assert_eq!(world.reloaded(), world.state);
 
-    // Its groups are led by others, and IO goes on.
+    // The server's primary roles have moved, and IO continues.
     world.ok(judge(1, &[2], &[]));
     assert_eq!(told(&world).len(), 1, "no news");
     assert_eq!(world.state.why("volume v")[0].state, "ok");
-    // What is lost is no matter of the network, and what a silent client said is old.
+    // A server that is down is no network problem, and a silent client's report is stale.
     world.ok(lost(2, 2));
     assert_eq!(world.state.unreached().count(), 0);
     world.ok(returned(2, 2, 1));
@@ -105,11 +105,12 @@ fn one_network_card_moves_nothing_that_it_cannot_mend_and_opposite_clients_do_no
     let mut world = with_clients();
     let mut looks = Looks::default();
     watch(&mut world, &mut looks, 20);
-    // It reaches nobody.
+    // The client reaches no server.
     world.ok(judge(1, &[1, 2, 3], &[1]));
     assert_eq!(watch(&mut world, &mut looks, 60), 0);
     assert!(world.state.all_sds().all(|sds| sds.alive), "nobody is out of service for it");
-    // One reaches only the first server, the other only the second: the third leads least, and then all stand still.
+    // One client reaches only server 1 and the other only server 2. Server 3 loses its primary roles, and then nothing
+    // moves.
     world.ok(judge(1, &[2, 3], &[1]));
     world.ok(judge(2, &[1, 3], &[1]));
     watch(&mut world, &mut looks, 10);

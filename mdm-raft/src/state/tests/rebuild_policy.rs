@@ -1,4 +1,4 @@
-//! How fast copies are filled: what an operator sets is kept, told, and shown; a bad value changes nothing.
+//! Tests of the rebuild policy: settings are stored, audited and shown, and an invalid value changes nothing.
 
 use pflex_proto::{
     ids::{LogTime, Revision},

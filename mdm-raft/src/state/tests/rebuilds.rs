@@ -1,4 +1,4 @@
-//! Conversations about rebuilds, which no command speaks of: they follow the placement groups.
+//! Tests of rebuild jobs, which are derived from the placement groups (PGs) and have no commands of their own.
 
 use pflex_proto::ids::{DeviceId, LogTime, PgId};
 
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// Three SDSs and a volume, so that nothing is placed anew.
+/// Returns three SDSs with a volume, which fixes the placement.
 fn three() -> World {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
@@ -33,13 +33,13 @@ fn told(job: &Job) -> (JobState, u32, u64) {
     (job.state, job.groups_left, job.groups_done)
 }
 
-/// Groups that have a joiner and somebody to fill it.
+/// Returns the PGs that have a primary and a replica to resync.
 pub(super) fn fillable(world: &World) -> Vec<PgId> {
     let groups = world.state.all_pgs().filter(|pg| pg.config.primary.is_some());
     groups.filter(|pg| world.state.joiners(pg).next().is_some()).map(|pg| pg.id).collect()
 }
 
-/// The primary of a group takes its joiners in.
+/// Completes a PG's resyncs: its primary proposes all joining replicas.
 pub(super) fn filled(world: &mut World, id: PgId) {
     world.activate_all();
     let pg = world.state.pg(id).unwrap();
@@ -140,7 +140,7 @@ fn a_copy_that_lost_its_data_and_a_joiner_of_a_group_that_nobody_serves() {
     assert_eq!(newest(&world).state, JobState::Running, "it is here, and to be filled");
     assert_eq!(newest(&world).why, "sds s1: started on host1, version 1 with 1 device");
 
-    // Its groups with 2 have nobody left who could fill it; those with 3 have.
+    // The PGs that SDS 1 shares with SDS 2 lose their resync source; those shared with SDS 3 keep theirs.
     world.ok(lost(2, 2));
     assert_eq!(newest(&world).state, JobState::Running);
     assert_eq!(waits(&world).len(), 2, "{:?}", waits(&world));
@@ -197,7 +197,7 @@ fn each_pool_has_its_own_and_finished_ones_are_bounded() {
     for _ in 0..MAX_JOBS_KEPT + 3 {
         world.ok(lost(3, 3));
         assert_eq!(world.state.all_jobs().filter(|job| !job.is_finished()).count(), 1);
-        // Far enough apart that nobody is kept out for failing too often.
+        // Space the failures out, so that no readmission delay applies.
         world.now += 3_600_001;
         world.ok(returned(3, 3, 1));
         fill_all(&mut world);
@@ -213,7 +213,7 @@ fn a_deleted_pool_takes_its_rebuilds_along_and_one_placed_anew_is_whole() {
     let mut world = World::with_sds(3);
     world.ok(lost(3, 3));
     assert_eq!(newest(&world).state, JobState::Waiting);
-    // Nothing was ever stored: a new server gives its groups another home.
+    // The pool never held data, so a new server causes it to be placed again.
     world.ok(super::world::create_sds("s4"));
     world.ok(register_sds(4, 4, 1));
     assert_eq!(newest(&world).state, JobState::Done, "{:?}", newest(&world));

@@ -1,4 +1,4 @@
-//! Conversations about a cluster that begins again from a backup (S19): what devices knew decides, not the backup.
+//! Tests of recovery from a backup (S19): the configurations that devices report override the backup.
 
 use pflex_proto::ids::{DeviceId, Member};
 
@@ -12,7 +12,8 @@ use crate::{
     },
 };
 
-/// Three SDSs, a volume, and group `pg` with its primary on 1 and its backup on 2, backed up. After that 2 leaves the group.
+/// A backup of three SDSs with a volume and placement group (PG) `pg`: primary on SDS 1, secondary on SDS 2. SDS 2 then
+/// leaves.
 struct Story {
     before: World,
     /// Rows as of the backup.
@@ -56,7 +57,7 @@ pub(super) fn begun(restored: &RestoredState) -> World {
     }
 }
 
-/// What device `n` says of each group that `known` names it a copy of: that it knows the configuration of then.
+/// Builds the report of device `n`, with the configuration in `known` of each PG that has a replica on it.
 pub(super) fn report(world: &World, known: &State, n: u8, process: u8, incarnation: u64) -> Body {
     let groups = known.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(n.into()))).map(said).collect();
     Body::ReportGroups(proto::ReportGroups {
@@ -90,7 +91,7 @@ fn said(pg: &Pg) -> proto::GroupReport {
     }
 }
 
-/// SDS n starts again after the restore, and tells what `known` has.
+/// Restarts SDS `n` after the restore: it reports the configurations in `known` and registers.
 pub(super) fn comes_back(world: &mut World, known: &State, n: u8) {
     let report = report(world, known, n, 20 + n, 2);
     world.ok(report);
@@ -108,7 +109,7 @@ fn a_copy_that_left_after_the_backup_never_counts_as_in_sync() {
     let mut world = restored(&backup);
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1), member(2, 1)], "the backup knows no better");
 
-    // The stale copy comes first, and only knows what the backup knows.
+    // The stale replica returns first and knows only the backup's configuration.
     comes_back(&mut world, &stale, 2);
     comes_back(&mut world, &before.state, 3);
     assert_eq!(world.refused(end(&[])), ErrorCode::Precondition, "s1 has not reported");
@@ -128,7 +129,7 @@ fn a_copy_that_left_after_the_backup_never_counts_as_in_sync() {
 fn a_group_whose_only_copy_is_lost_stays_closed_and_says_so() {
     let Story { before, backup, pg } = two_left_after_the_backup();
     let mut world = restored(&backup);
-    // 2 has heard that it left.
+    // SDS 2 knows that it left the in-sync set.
     comes_back(&mut world, &before.state, 2);
     comes_back(&mut world, &before.state, 3);
     let refused = world.say(end(&[]));
@@ -145,7 +146,7 @@ fn a_group_whose_only_copy_is_lost_stays_closed_and_says_so() {
     let event = world.state.event(world.state.revision()).unwrap();
     assert!(event.what.contains("without s1") && event.severity == crate::state::model::Severity::Critical);
 
-    // It was not lost after all: it says what it knew before it counts.
+    // SDS 1 returns after all, and must report before it can serve.
     assert_eq!(world.refused(register_sds(1, 21, 2)), ErrorCode::ReportFirst);
     comes_back(&mut world, &before.state, 1);
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
@@ -153,7 +154,7 @@ fn a_group_whose_only_copy_is_lost_stays_closed_and_says_so() {
 
 #[test]
 fn a_lost_copy_that_returns_and_had_left_does_not_count() {
-    // Nobody who reports knows that 2 left; 1, which knows, is given up, and so is 2. Then 2 returns, and knows.
+    // No report shows that SDS 2 left, and SDSs 1 and 2 are declared lost. Then SDS 2 returns and reports that it left.
     let Story { before, backup, pg } = two_left_after_the_backup();
     let stale = State::load(backup.iter().cloned()).unwrap();
     for mut world in [restored(&backup), restored_without_catalogs(&backup)] {
@@ -180,7 +181,7 @@ fn a_copy_that_lost_its_data_after_the_backup_does_not_count() {
     let stale = State::load(backup.iter().cloned()).unwrap();
     let mut world = restored(&backup);
     comes_back(&mut world, &stale, 3);
-    // 1 was emptied: it knows nothing at all. 2 is lost.
+    // SDS 1 was wiped and reports nothing. SDS 2 is lost.
     let nothing = State::default();
     comes_back(&mut world, &nothing, 1);
     world.ok(end(&["s2"]));
@@ -245,7 +246,7 @@ fn a_device_and_a_pool_of_after_the_backup_are_known_again_or_named() {
     assert!(world.reloaded() == world.state);
 }
 
-/// A volume of the backup that was deleted since is there again, and nobody has its data.
+/// A volume that was deleted after the backup reappears, and no device has its data.
 #[test]
 fn a_volume_of_which_nobody_has_data_says_so_until_it_is_mapped() {
     let mut before = World::with_sds(2);
@@ -258,7 +259,7 @@ fn a_volume_of_which_nobody_has_data_says_so_until_it_is_mapped() {
         let mut world = restored(&backup);
         for n in [1, 2] {
             let Body::ReportGroups(known) = report(&world, &before.state, n, 20 + n, 2) else { unreachable!() };
-            // The first device has nothing of the volume that the second one names.
+            // Only the second device has data of the volume.
             let vtrees = if n == 2 && names_vtrees { vec![volumes[0]] } else { Vec::new() };
             world.ok(Body::ReportGroups(proto::ReportGroups { vtrees, names_vtrees, ..known }));
             world.ok(register_sds(n, 20 + n, 2));
@@ -300,14 +301,14 @@ fn nobody_is_removed_before_it_is_known_who_has_what() {
 fn who_runs_on_registers_again_first() {
     let Story { backup, .. } = two_left_after_the_backup();
     let mut world = restored(&backup);
-    // The process of the backup still runs: its word counts only once it has registered and reported.
+    // The process from the backup still runs. Verdicts about it are rejected until it has reported and registered.
     assert_eq!(world.refused(super::world::returned(1, 1, 1)), ErrorCode::Precondition);
     assert_eq!(world.refused(lost(1, 1)), ErrorCode::Precondition);
     let older = proto::ReportGroups { generation: 1, ..report_of(&world) };
     assert_eq!(world.refused(Body::ReportGroups(older)), ErrorCode::ReportFirst, "to another generation");
 }
 
-/// S19: a beat that names a device which has not reported does not bring it back, whatever life it names.
+/// S19: a heartbeat does not bring back a device that has not reported, whatever incarnation it names.
 #[test]
 fn a_device_that_has_not_reported_is_not_taken_back_by_a_beat() {
     let mut before = World::with_sds(3);
@@ -339,7 +340,7 @@ fn report_of(world: &World) -> proto::ReportGroups {
     report
 }
 
-/// The check of `state::check` fails where it should.
+/// `State::check` must reject a primary during a recovery.
 #[test]
 fn nobody_serves_during_a_recovery() {
     let Story { before, backup, pg } = two_left_after_the_backup();

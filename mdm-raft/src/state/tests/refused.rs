@@ -1,4 +1,4 @@
-//! Conversations about devices that their SDS has and does not use as they are.
+//! Tests of devices that their SDS refuses to use.
 
 use pflex_proto::ids::{DeviceId, Revision, SdsId};
 
@@ -8,7 +8,7 @@ use crate::{
     state::model::Severity,
 };
 
-/// SDS `n` says that its device is incomplete, and asks whether it may begin anew.
+/// SDS `n` reports its device as incomplete and requests permission to reinitialise it.
 pub(super) fn refuse(n: u8, process: u8) -> Body {
     Body::RefuseDevice(proto::RefuseDevice {
         sds_id: n.into(),
@@ -33,7 +33,7 @@ pub(super) fn start_without(n: u8, process: u8) -> Body {
     Body::RegisterComponent(bare)
 }
 
-/// SDS `n` takes its device in after all.
+/// SDS `n` registers with `device` after all.
 fn start_with(n: u8, process: u8, device: proto::OpenedDevice) -> Body {
     let Body::RegisterComponent(mut start) = register_sds(n, process, 1) else { unreachable!() };
     start.devices = vec![device];
@@ -78,7 +78,7 @@ fn a_device_that_nobody_needs_begins_anew() {
 #[test]
 fn two_servers_that_lose_the_same_thing_are_not_both_told_yes() {
     let mut world = used(2);
-    // The site comes back after a power cut. Nobody has noticed it, so the state holds both for alive.
+    // The site returns after a power loss. No failure was detected, so the state has both servers as alive.
     world.primaries_wait = true;
     world.ok(start_without(1, 11));
     let (empty, why_not) = ask(&mut world, 1, 11);
@@ -96,7 +96,7 @@ fn two_servers_that_lose_the_same_thing_are_not_both_told_yes() {
     );
     assert!(world.state.why("sds s1")[0].causes.iter().any(|cause| cause.what.contains("not mounted")));
 
-    // Mounted again: both serve, and nothing was lost.
+    // Once the directories are mounted again, both serve and no data is lost.
     world.ok(start_with(1, 11, proto::OpenedDevice { device_id: 1, ..opened(1, 2) }));
     world.ok(start_with(2, 12, proto::OpenedDevice { device_id: 2, ..opened(2, 2) }));
     assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_some()));
@@ -109,7 +109,7 @@ fn a_stale_copy_is_kept_as_long_as_nobody_serves_its_groups() {
     world.ok(lost(1, 1));
     world.ok(lost(2, 2));
     world.ok(start_without(1, 11));
-    // Only the other one is in sync, and it is away: this one may be the last resort.
+    // The only in-sync replica is down, so this stale one may be the last resort.
     assert!(!ask(&mut world, 1, 11).0);
     world.ok(start_with(2, 12, proto::OpenedDevice { device_id: 2, ..opened(2, 2) }));
     assert!(ask(&mut world, 1, 11).0);
@@ -131,7 +131,7 @@ fn an_operator_may_give_up_what_is_needed() {
     world.ok(start_without(1, 21));
     assert!(ask(&mut world, 1, 21).0, "also after a restart of its server");
     assert!(world.reloaded() == world.state);
-    // What it held is gone, and nobody takes it for a copy.
+    // The device's data is gone, so it must not serve as a replica.
     world.ok(start_with(1, 21, proto::OpenedDevice { device_id: 1, empty: true, ..opened(1, 2) }));
     assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_none()));
     assert_eq!(world.refused(reset(1)), ErrorCode::Precondition);

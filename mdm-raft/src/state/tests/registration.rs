@@ -1,4 +1,4 @@
-//! Conversations about who takes part.
+//! Tests of bootstrap and component registration.
 
 use super::world::{World, create_sdc, delete, opened, register_sdc, register_sds};
 use crate::{

@@ -1,4 +1,4 @@
-//! Conversations about moving and flattening volumes.
+//! Tests of volume migration and flattening.
 
 use pflex_proto::{
     ids::{LayerId, LogTime, Revision},
@@ -32,7 +32,7 @@ pub(super) fn cancel(volume: &str) -> Body {
     Body::AbandonMove(proto::AbandonMove { volume: volume.into(), ..Default::default() })
 }
 
-/// Of the first move that there is.
+/// Builds a command that advances the first migration by `step`.
 pub(super) fn advance(world: &World, step: MoveStep) -> Body {
     let (to_tree_id, round) = moving(world).map_or((0, 0), |moving| (moving.to_tree.get(), moving.round));
     Body::AdvanceMove(proto::AdvanceMove { to_tree_id, round, step: step.into() })
@@ -42,7 +42,7 @@ fn moving(world: &World) -> Option<&Move> {
     world.state.all_moves().next().map(|(_, moving)| moving)
 }
 
-/// Ends the cut of a round, at its second attempt.
+/// Commits the snapshot barrier of a round, on its second attempt.
 fn end_cut(world: &mut World) {
     let cut = world.state.all_cuts().next().unwrap().id.0;
     world.ok(retry(cut, 1));
@@ -50,7 +50,7 @@ fn end_cut(world: &mut World) {
     assert!(world.reloaded() == world.state);
 }
 
-/// From the first cut to the end.
+/// Runs a migration from its first snapshot barrier to the switchover.
 pub(super) fn finish(world: &mut World) {
     end_cut(world);
     world.ok(advance(world, MoveStep::LastRound));

@@ -1,4 +1,4 @@
-//! Conversations about what users ask of cuts: restores, shrinking, options of snapshots, and retries.
+//! Tests of user operations built on snapshot barriers: rollback, shrinking, snapshot options and retries.
 
 use pflex_proto::ids::{ByteOffset, ClientId, ClientSequence, LayerId};
 

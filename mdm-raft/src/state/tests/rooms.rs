@@ -1,5 +1,5 @@
-//! Devices without room for the copies that are to be filled there: moves are called off, missing copies get another home
-//! or say why not, and nothing goes there and back for ever.
+//! Tests of resync targets that are out of space: moves are cancelled, missing replicas get another target or a reason
+//! why not, and replicas do not move back and forth forever.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ fn no_room(pg: &Pg, from: u32, to: u32) -> Body {
     move_live(proto::MoveKind::NoRoom, vec![step(pg, from, to)])
 }
 
-/// What a leader says that hears of these; how many copies that was.
+/// Applies the leader's reaction to these out-of-space reports, and returns the number of replicas affected.
 fn report(world: &mut World, refused: &[(PgId, u32)]) -> usize {
     let refused: Refused = refused.iter().map(|(pg, device)| (*pg, DeviceId(*device))).collect();
     let plans = Homeless::without_room(&world.state, &refused, LogTime(world.now));
@@ -78,7 +78,7 @@ fn a_move_to_a_device_without_room_is_called_off_and_nothing_more_begins_there_f
     assert_eq!((began(&mut world, 595), on(&world, 4)), (0, 0), "rebalance.auto would have filled it");
     assert!(began(&mut world, 60) > 0 && on(&world, 4) > 0, "there may be room by now");
 
-    // Still none: longer this time. Another capacity makes another device of it.
+    // Still no space, so the backoff doubles. A capacity change resets it.
     let moving: Vec<(PgId, u32)> = fillable(&world).into_iter().map(|id| (id, 4)).collect();
     assert_eq!(report(&mut world, &moving), moving.len());
     assert_eq!((kept_empty_for(&world, 4), on(&world, 4)), (Some(2 * PAUSE_MS), 0));
@@ -151,7 +151,8 @@ fn what_is_no_want_of_room_is_refused() {
     assert_eq!(NoRoom::again(Some(before), LogTime(before.until.get() + 86_400_000)).pause_ms, PAUSE_MS, "forgotten");
 }
 
-/// Random servers are full, lost and drained; what can be filled is, and the others report.
+/// Servers are randomly full, lost or drained. Resyncs complete where there is space, and are reported as failed
+/// elsewhere.
 #[test]
 fn random_clusters_with_full_devices_come_to_rest() {
     for seed in Seeds::new(8) {
@@ -186,7 +187,7 @@ fn random_clusters_with_full_devices_come_to_rest() {
             told += report(&mut world, &refused);
             said.push(told);
         }
-        // Each device is tried again after ten minutes, once.
+        // Each full device is retried once, after ten minutes.
         let quiet = said.iter().rev().take(300).filter(|told| **told > 0).count();
         assert!(quiet < 60, "seed {seed}: it goes on and on: {said:?}");
         assert!(world.reloaded() == world.state);

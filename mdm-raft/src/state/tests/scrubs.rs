@@ -1,4 +1,4 @@
-//! Scrubs of pools and faults of disks: what commands leave, and when the leader gives which.
+//! Tests of pool scrubs and disk fault counters: the effect of the commands, and when the leader proposes them.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::{
     upkeep::scrubs,
 };
 
-/// Of the pool that every world has.
+/// The name of the default test pool.
 const NAME: &str = "p";
 const WEEK_MS: u64 = 604_800_000;
 
@@ -38,7 +38,7 @@ fn with_two() -> World {
     world
 }
 
-/// Both devices at this pass, with these counts of theirs.
+/// Builds the heartbeat data of both devices for scrub `pass`.
 fn heard(pass: u64, done: [bool; 2], repaired_blocks: u64) -> Disks {
     let disk = |n: u32| {
         let faults = DeviceFaults { incarnation: Incarnation(1), repaired_blocks, ..DeviceFaults::default() };
@@ -64,7 +64,7 @@ fn a_pool_is_scrubbed_when_it_is_due_and_once_at_a_time() {
     assert_eq!(world.refused(start()), ErrorCode::Precondition);
     let pool = world.state.pool_by_name(NAME).unwrap();
     assert_eq!(pool.scrub.map(|scrub| (scrub.pass, scrub.runs())), Some((1, true)));
-    // Over when all have done their parts of this very pass.
+    // The scrub ends when all devices have finished this same pass.
     let now = world.now + 10 * WEEK_MS;
     for (pass, done) in [(0, [true; 2]), (1, [true, false]), (2, [true; 2])] {
         assert!(asks(&world, now, &heard(pass, done, 0)).is_empty(), "{pass} {done:?}");
@@ -75,7 +75,7 @@ fn a_pool_is_scrubbed_when_it_is_due_and_once_at_a_time() {
     gone.ok(lost(1, 1));
     gone.ok(lost(2, 2));
     assert!(asks(&gone, now, &heard(1, [true; 2], 0)).is_empty(), "no device in service: nothing was looked at");
-    // One has not heard yet of a group that it leads since: nobody may have come to it.
+    // A device with an outdated map may have missed a placement group for which it has since become primary.
     let newest = world.state.all_pgs().map(|pg| pg.since).max().unwrap();
     for (as_of, is_over) in [(Revision(newest.get() - 1), false), (newest, true)] {
         let mut disks = heard(1, [true; 2], 0);

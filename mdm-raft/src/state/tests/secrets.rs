@@ -1,4 +1,4 @@
-//! Conversations about the generations of the secret that signs tokens (S21).
+//! Tests of the rotation of the token signing secret (S21).
 
 use pflex_proto::ids::{KeyId, TokenId};
 

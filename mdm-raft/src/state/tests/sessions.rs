@@ -1,4 +1,4 @@
-//! Conversations about exactly-once (S17).
+//! Tests of exactly-once sessions (S17).
 
 use pflex_proto::ids::{ClientId, ClientSequence};
 
@@ -64,7 +64,7 @@ fn an_idle_session_expires_by_log_time() {
     assert_eq!(code(&world.say_once(request(client, 1, 0), create_sdc("a"))), None);
     world.now += SESSION_IDLE_MS + 1;
     assert_eq!(code(&world.say_once(request(client, 2, 0), create_sdc("b"))), Some(ErrorCode::SessionExpired));
-    // Opening one clears away the others that are idle.
+    // Opening a session purges the idle ones.
     let idle = open(&mut world);
     world.now += SESSION_IDLE_MS + 1;
     open(&mut world);
@@ -106,7 +106,7 @@ fn at_most_1024_answers_are_outstanding() {
     assert_eq!(code(&after), None, "not executed before, so executed now");
 }
 
-/// A client that never says what has arrived cannot make every member keep its long answers.
+/// A client that never advances its low-water mark cannot make the MDMs store unbounded amounts of large answers.
 #[test]
 fn long_answers_count_for_several() {
     let mut world = World::new();

@@ -1,4 +1,4 @@
-//! Conversations about snapshots and clones that are there: names, limits, what may go when, and who sees what.
+//! Tests of existing snapshots and clones: names, limits, deletion order and data visibility.
 
 use pflex_proto::ids::{ByteOffset, LayerId};
 
@@ -40,14 +40,14 @@ pub(super) fn volume<'a>(world: &'a World, name: &str) -> &'a Volume {
     world.state.volume_by_name(name).unwrap_or_else(|| panic!("there is no volume {name}"))
 }
 
-/// Whether one volume sees what another one writes now.
+/// Returns whether volume `name` sees the head layer of volume `of`.
 pub(super) fn sees(world: &World, name: &str, of: &str) -> bool {
     let (volume, of) = (volume(world, name), volume(world, of));
     let tree = &world.state.tree(volume.vtree).unwrap().layers;
     tree.view(volume.head).sees(of.head, ByteOffset(0))
 }
 
-/// A refusal names the object, and says why in these words.
+/// Asserts that a command is rejected with `code` and a message that contains `words`, and changes nothing.
 #[track_caller]
 pub(super) fn refused(world: &mut World, body: Body, code: ErrorCode, words: &str) {
     let before = world.state.dump();
@@ -191,7 +191,7 @@ fn limits_are_refused_before_anything_has_changed() {
     world.ok(delete_volume("v@s7"));
     take(&mut world, &[("v", "more")]);
     refused(&mut world, clone("v@s1", &"x".repeat(64)), ErrorCode::Invalid, "1 to 63");
-    // A pool promises five times what it has, also to those that share their blocks.
+    // The over-commit limit of five times the capacity also counts volumes that share blocks.
     world.ok(create_volume("w", 40 * GIB));
     take(&mut world, &[("w", "a")]);
     refused(&mut world, clone("w@a", "d"), ErrorCode::NoCapacity, "add devices");
@@ -205,7 +205,7 @@ fn a_tree_has_a_thousand_volumes_at_most() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", 4096));
     take(&mut world, &[("v", "a")]);
-    // Checks of each step would take minutes: the last ones say the same.
+    // Insert rows directly, because checking each step would take minutes. The last steps use real commands.
     for n in 2..MAX_TREE_VOLUMES - 1 {
         let Some(snapshot) = world.state.volume_by_name("v@a").cloned() else { unreachable!() };
         let id = world.state.counters().volume.next();

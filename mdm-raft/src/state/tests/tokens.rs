@@ -1,4 +1,4 @@
-//! Conversations about tokens.
+//! Tests of IO tokens.
 
 use pflex_proto::{
     ids::{ByteOffset, LogTime, OperationId, ProcessId, TokenId, VolumeId},
@@ -90,7 +90,7 @@ fn in_per_io_mode_each_operation_has_a_token_that_names_it() {
     let Body::IssueTokens(mut many) = planned(write) else { panic!("it asks for tokens") };
     many.plans = vec![write; 513];
     assert_eq!(world.refused(Body::IssueTokens(many)), ErrorCode::Limit, "records of others would have to go for it");
-    // A device of the pool that no group has a copy on yet.
+    // Add a device to the pool that holds no replica yet.
     world.ok(create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
     for (wrong, why) in [
@@ -192,7 +192,7 @@ fn a_changed_record_breaks_the_chain() {
     assert_eq!(world.state.verify_token_chain(), Err(TokenId(2)));
 }
 
-/// What `token audit` reads is what was loaded from the store.
+/// `token audit` verifies the records as loaded from the store.
 #[test]
 fn a_record_that_was_altered_taken_or_swapped_in_the_store_is_found_by_the_audit() {
     let mut world = mapped();
@@ -216,7 +216,7 @@ fn a_record_that_was_altered_taken_or_swapped_in_the_store_is_found_by_the_audit
             world.store.insert(at(id), altered.encode());
             assert_eq!(world.reloaded().verify_token_chain(), Err(TokenId(id)), "{altered:?}");
         }
-        // Taken out: the next one does not fit the one before, or the end is not the chain's.
+        // Removing a record breaks the next link or the end of the chain.
         world.store = good.clone();
         world.store.remove(&at(id));
         assert!(world.reloaded().verify_token_chain().is_err(), "without {id}");
@@ -224,7 +224,7 @@ fn a_record_that_was_altered_taken_or_swapped_in_the_store_is_found_by_the_audit
     }
     world.store.insert(at(2), good[&at(3)].clone());
     assert_eq!(world.reloaded().verify_token_chain(), Err(TokenId(2)));
-    // What it was used for grows, and is no part of what was issued.
+    // Usage counters change, so they are not part of the chain.
     world.store = good.clone();
     let mut used = IoToken::decode(&at(2).1, &good[&at(2)]).unwrap();
     used.used.reads = 7;

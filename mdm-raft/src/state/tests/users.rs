@@ -1,4 +1,4 @@
-//! Conversations about people, their logins, and the keys of programs.
+//! Tests of users, login sessions and API keys.
 
 use pflex_proto::{ids::LogTime, roles::Role};
 

@@ -1,4 +1,4 @@
-//! Conversations about the verdicts of one look: one command, one revision, each for itself and all at once.
+//! Tests of batched failure detection verdicts: one command and revision, validated individually and applied together.
 
 use pflex_proto::ids::{DeviceId, Revision, SdsId};
 
@@ -8,7 +8,7 @@ use crate::{
     state::{MapChange, limits::MAX_VERDICTS, model::Severity},
 };
 
-/// The error of each verdict.
+/// Applies the verdicts and returns the error code of each, if any.
 fn results(world: &mut World, body: Body) -> Vec<Option<ErrorCode>> {
     let Answer::Judged(judged) = world.ok(body) else { panic!("not judged") };
     judged.results.into_iter().map(|result| result.error.map(|error| error.code())).collect()
@@ -58,7 +58,7 @@ fn a_refused_verdict_does_not_stop_the_others() {
     assert!(world.reloaded() == world.state);
 }
 
-/// S8: the map says of which process the leader has proof that it has ended, and of no other.
+/// S8: `proven_dead` applies only to the process that the leader has proof about.
 #[test]
 fn a_proof_of_death_holds_until_a_process_is_heard() {
     let mut world = World::with_sds(3);
@@ -81,8 +81,8 @@ fn lost_message(n: u8, process: u8) -> proto::SdsLost {
     lost
 }
 
-/// One after the other, the group would move to the second copy before that is lost too, and the first would have to
-/// wait for it although it has everything.
+/// If the failures were applied one by one, the placement group would fail over to the second replica first, and the
+/// first would then have to wait for it despite having every write.
 #[test]
 fn both_copies_lost_at_one_look_stay_in_sync_and_the_first_that_returns_serves() {
     let mut world = World::with_sds(3);
@@ -97,7 +97,7 @@ fn both_copies_lost_at_one_look_stay_in_sync_and_the_first_that_returns_serves()
     assert_eq!(config.primary, Some(DeviceId(1)));
     assert_eq!(config.in_sync.iter().map(|member| member.sds).collect::<Vec<_>>(), [SdsId(1)]);
 
-    // A group is never given to a server that the same look found lost, whatever their order.
+    // A placement group never fails over to a server that the same scan found down, in either verdict order.
     let mut one_way = World::with_sds(3);
     one_way.ok(create_volume("v", GIB));
     let mut other_way =
@@ -122,7 +122,7 @@ fn losses_and_returns_of_one_look_take_effect_together() {
         }
     }
     assert_eq!(alive(&world), [2]);
-    // It misses what server 2 has written, so the loss of server 2 is no reason to take it back early.
+    // Server 1 lacks the writes of server 2, so the loss of server 2 is no reason to readmit it early.
     let body = judge([returned(1, 1, 1), lost(2, 2)]);
     assert_eq!(results(&mut world, body), [Some(ErrorCode::Precondition), None]);
     assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_none() && pg.config.in_sync[0].sds == SdsId(2)));

@@ -1,4 +1,4 @@
-//! A state with a log and a store beside it, and short ways to say commands.
+//! The test fixture: a state machine with a simulated log and store, and shorthands for building commands.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use crate::{
 };
 
 pub(super) const GIB: u64 = 1 << 30;
-/// The pool every conversation is about.
+/// The default test pool.
 pub(super) const POOL: PoolId = PoolId(1);
 
-/// The state, and what a store would hold that wrote every row change.
+/// The state, and the rows that a store would hold after writing every change.
 #[derive(Default)]
 pub(super) struct World {
     pub(super) state: State,
@@ -21,9 +21,9 @@ pub(super) struct World {
     pub(super) revision: u64,
     pub(super) now: u64,
     pub(super) last: Option<Applied>,
-    /// The revision of the last command that the conversation itself said.
+    /// Revision of the last command applied through `ok`, excluding automatic activations.
     pub(super) said: Revision,
-    /// Primaries answer nothing until the conversation says so (S11); else each does as soon as it may.
+    /// If set, the test must activate configurations itself (S11). Otherwise `ok` activates them after each command.
     pub(super) primaries_wait: bool,
 }
 
@@ -40,13 +40,13 @@ impl World {
         world
     }
 
-    /// A cluster with domain `d`, pool `p` (two copies, eight groups) and `n` SDSs `s1`.. with one device each, whose
-    /// processes, incarnations and devices all have number n.
+    /// Returns a cluster with domain `d`, pool `p` (two replicas, eight placement groups) and `n` SDSs `s1`.. with one
+    /// device each. SDS i has process i and device i, in incarnation 1.
     pub(super) fn with_sds(n: u8) -> Self {
         Self::with_policy(n, proto::WritePolicy::Sync)
     }
 
-    /// The same with this write policy.
+    /// Like `with_sds`, with the given write policy.
     pub(super) fn with_policy(n: u8, policy: proto::WritePolicy) -> Self {
         let mut world = Self::new();
         world.ok(Body::CreateDomain(proto::CreateDomain { name: "d".into(), if_not_exists: false }));
@@ -83,7 +83,7 @@ impl World {
         .expect("rows just written load")
     }
 
-    /// A planted bug: the session table loses what a request answered, and keeps its books.
+    /// Injects a bug: drops a request's stored outcome while keeping the session's accounting consistent.
     pub(super) fn forget(&mut self, request: Request) {
         let mut nowhere = Vec::new();
         if let Some(gone) = self.state.outcomes.remove((request.client, request.sequence)) {
@@ -124,13 +124,14 @@ impl World {
         self.state.pg(PgId { pool: POOL, index: PgIndex(index) }).expect("the pool is placed")
     }
 
-    /// A group that has its primary on one SDS and its backup on another.
+    /// Returns the index of a placement group with its primary on device `primary` and its secondary on device
+    /// `backup`.
     pub(super) fn pg_between(&self, primary: u32, backup: u32) -> u32 {
         let found = self.state.all_pgs().find(|pg| pg.replicas == [DeviceId(primary), DeviceId(backup)]);
         found.expect("groups of three devices cover every pair").id.index.get()
     }
 
-    /// Every primary is about to answer (S11).
+    /// Activates every configuration that has a primary and needs activation (S11).
     pub(super) fn activate_all(&mut self) {
         let mut ready: BTreeMap<SdsId, Vec<proto::Proposal>> = BTreeMap::new();
         for pg in self.state.all_pgs().filter(|pg| !pg.is_activated()) {
@@ -184,7 +185,7 @@ pub(super) fn create_sds(name: &str) -> Body {
     Body::CreateSds(proto::CreateSds { name: name.into(), ..Default::default() })
 }
 
-/// SDS `s{n}` starts as `process`, with its device n in this life.
+/// Registers SDS `s{n}` as `process`, with device `n` in the given incarnation.
 pub(super) fn register_sds(n: u8, process: u8, incarnation: u64) -> Body {
     Body::RegisterComponent(proto::RegisterComponent {
         kind: proto::Kind::Sds.into(),
@@ -224,7 +225,7 @@ pub(super) fn register_sdc(name: &str, process: u8) -> Body {
     })
 }
 
-/// The groups of pool `p` become so many.
+/// Splits pool `p` into `pg_count` placement groups.
 pub(super) fn double(pg_count: u32) -> Body {
     Body::DoubleGroups(proto::DoubleGroups { pool: "p".into(), pg_count })
 }
@@ -247,7 +248,7 @@ pub(super) fn returned(n: u8, process: u8, incarnation: u64) -> Body {
     })
 }
 
-/// Verdicts of one look, from commands of one each.
+/// Combines single-verdict commands into one batch.
 pub(super) fn judge(bodies: impl IntoIterator<Item = Body>) -> Body {
     let verdict = |body| match body {
         Body::SdsLost(lost) => proto::sds_verdict::Verdict::Lost(lost),

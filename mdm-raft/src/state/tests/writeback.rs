@@ -1,4 +1,5 @@
-//! Writeback pools: who kept its memory, and what the volatility id says of it (S2, S14).
+//! Tests of writeback pools: which replicas kept their unflushed writes, and how the volatility id reflects that (S2,
+//! S14).
 
 use pflex_proto::ids::{DeviceId, SdsId, VolatilityId};
 
@@ -9,7 +10,7 @@ use crate::{
     state::PgState,
 };
 
-/// A group of a writeback pool, with its primary on 1 and its backup on 2.
+/// Returns a placement group (PG) of a writeback pool, with its primary on SDS 1 and its secondary on SDS 2.
 fn two() -> (World, u32) {
     let mut world = World::with_policy(2, proto::WritePolicy::Writeback);
     world.ok(create_volume("v", GIB));
@@ -17,14 +18,14 @@ fn two() -> (World, u32) {
     (world, pg)
 }
 
-/// Who is in sync, who leads, and the volatility id.
+/// Returns a PG's in-sync set, primary and volatility id.
 fn present(world: &World, pg: u32) -> (Vec<(u32, u64)>, Option<u32>, u64) {
     let config = &world.pg(pg).config;
     let in_sync = config.in_sync.iter().map(|member| (member.device.get(), member.incarnation.get())).collect();
     (in_sync, config.primary.map(DeviceId::get), config.volatility.get())
 }
 
-/// Its process is gone: the port refuses (S8).
+/// Builds a verdict with proof of death: the SDS's port refuses connections (S8).
 fn proven_dead(n: u8, process: u8) -> Body {
     let Body::SdsLost(mut lost) = lost(n, process) else { unreachable!() };
     lost.proven_dead = true;
@@ -60,7 +61,7 @@ fn the_only_copy_restarts_and_goes_on_under_another_id() {
     assert_eq!(present(&world, pg), (vec![(1, 2)], Some(1), 2));
 }
 
-/// Both were silent, so either may live and remember; then the first restarts.
+/// Both SDSs time out, so either may still have its unflushed writes. Then the first restarts.
 fn one_restarts_while_the_other_is_silent() -> (World, u32) {
     let (mut world, pg) = two();
     world.ok(super::world::judge([lost(1, 1), lost(2, 2)]));
@@ -103,7 +104,7 @@ fn a_process_that_is_proven_dead_remembers_nothing() {
     assert_eq!(present(&world, pg), (vec![(1, 2)], Some(1), 2));
 }
 
-/// Both were stopped in order, one right after the other, and the first does not come back.
+/// Both SDSs are shut down cleanly in quick succession, and the first does not return.
 #[test]
 fn groups_say_whose_memory_they_wait_for_until_it_is_proven_gone() {
     let (mut world, pg) = unanswered();
@@ -121,13 +122,13 @@ fn groups_say_whose_memory_they_wait_for_until_it_is_proven_gone() {
     assert!(world.state.awaited_memories().is_empty());
 }
 
-/// The site comes back after a power cut, and the disk of 2 is refused.
+/// The site returns after a power loss, and SDS 2 refuses its disk.
 #[test]
 fn a_device_that_nobody_has_open_remembers_nothing() {
     let (mut world, pg) = two();
     world.ok(register_sds(1, 11, 2));
     assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1), "nobody has noticed yet that 2 was down, too");
-    // The primary of that epoch never answered, so 1 may still be chosen.
+    // That epoch was never activated, so the replica on SDS 1 can still be chosen.
     let (mut world, pg) = unanswered();
     world.ok(register_sds(1, 11, 2));
     world.ok(start_without(2, 12));
@@ -177,7 +178,7 @@ fn in_a_sync_pool_a_restarted_copy_stays() {
     assert_eq!(present(&world, pg).0, [(1, 2), (2, 1)]);
 }
 
-/// As `two`, with a third server, and primaries that have not answered yet (S11).
+/// Like `two`, with a third server and without automatic activation (S11).
 fn unanswered() -> (World, u32) {
     let mut world = World { primaries_wait: true, ..World::with_policy(3, proto::WritePolicy::Writeback) };
     world.ok(create_volume("v", GIB));

@@ -1,7 +1,7 @@
-//! Cuts among servers whose maps lag, while leads move, servers restart and leaders change: the real state machine and
-//! the leader's part, with a model of what data threads do. Each snapshot must keep the promise: if a write is in, so
-//! are all that were acknowledged before it was issued; what was acknowledged before the command is in, and what was
-//! issued after it is not.
+//! Simulates snapshot barriers with lagging maps, primary transfers, server restarts and leader changes. It uses the
+//! real state machine and leader logic, with a model of the data threads. Each snapshot must be consistent: if it
+//! contains a write, it contains all writes acknowledged before that one was issued. It contains everything
+//! acknowledged before the command and nothing issued after it returned.
 //!
 //! A failure prints its seed; `PFLEX_TEST_SEED` runs it again. Each of the rules L1 to L4 is shown to be needed.
 
@@ -29,25 +29,25 @@ use crate::{
 const SERVERS: u8 = 3;
 const CLIENTS: usize = 4;
 const MS: u64 = 1_000;
-/// Writes and faults end then; what is under way may finish.
+/// New writes and snapshots stop at this time. Those in flight may finish.
 const UNTIL: u64 = 900 * MS;
 const END: u64 = 3_000 * MS;
 
-/// Rules that are taken away.
+/// Injected bugs, each disabling one rule.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Planted {
     Nothing,
-    /// L1: a gate lets writes into the new layer as soon as it is closed.
+    /// L1: writes are not paused, and enter the new layer at once.
     NoGate,
-    /// L2: servers take part by the map that they have.
+    /// L2: servers take part with an outdated map.
     OldMaps,
-    /// L3: a gate that opened by itself is not told of.
+    /// L3: a write pause that timed out is not reported.
     GatesThatLie,
-    /// L4: another primary is no matter.
+    /// L4: a primary change does not void the attempt.
     AnyPrimary,
 }
 
-/// A write of a block of its own.
+/// A write to a unique block.
 struct Write {
     volume: VolumeId,
     pg: PgId,
@@ -56,13 +56,13 @@ struct Write {
 }
 
 enum Event {
-    /// A new map is in force at a device.
+    /// A device applies a new map.
     Map(DeviceId, Rc<Map>),
-    /// From the leader.
+    /// A message from the leader.
     Order(AttemptId, Order),
-    /// To whoever leads.
+    /// A message to the current leader.
     Answer(AttemptId, Heard),
-    /// A client sends its write, again and again until it is acknowledged.
+    /// A client sends its write, and retries until it is acknowledged.
     Send(usize, usize),
     Thread(DeviceId, Message),
     Look,
@@ -75,7 +75,7 @@ struct Simulation {
     random: ChaCha8Rng,
     planted: Planted,
     now: u64,
-    /// By time, and the number of the event.
+    /// Pending events, ordered by time and sequence number.
     events: BTreeMap<(u64, u64), Event>,
     happened: u64,
     world: World,
@@ -84,7 +84,7 @@ struct Simulation {
     cuts: Cuts,
     leads_since: Revision,
     writes: Vec<Write>,
-    /// When each cut was asked for, and when it was there.
+    /// When each barrier was requested, and when it committed.
     taken: BTreeMap<CutId, (u64, Option<u64>)>,
     process: u8,
 }
@@ -125,7 +125,7 @@ impl Simulation {
         self.events.insert((self.now + delay, self.happened), event);
     }
 
-    /// Mostly a fraction of a millisecond; now and then longer than a gate stays closed.
+    /// Returns a network delay: usually under a millisecond, occasionally longer than the write pause timeout.
     fn delay(&mut self) -> u64 {
         match self.random.random_range(0..100) {
             0 => self.random.random_range(20 * MS..90 * MS),
@@ -141,7 +141,7 @@ impl Simulation {
         }
     }
 
-    /// Has the log execute a command, and servers hear of it.
+    /// Applies a command and sends the new map to the servers.
     fn execute(&mut self, body: Body) -> Result<Answer, String> {
         self.world.now = self.world.now.max(1_000 + self.now / MS);
         let outcome = self.world.say(body);
@@ -159,7 +159,7 @@ impl Simulation {
         answer.map(|()| outcome.result.expect("an outcome has a result"))
     }
 
-    /// A client goes on when its write before was acknowledged.
+    /// Schedules a client's next write, once its previous one is acknowledged.
     fn next_write(&mut self, client: usize) {
         if self.now >= UNTIL {
             return;
@@ -219,7 +219,7 @@ impl Simulation {
                 let asked = self.now;
                 if let Ok(Answer::Created(cut)) = self.execute(begin(&targets)) {
                     self.taken.insert(CutId(cut.id), (asked, None));
-                    // What could go wrong goes wrong while it is being taken.
+                    // Inject faults while the snapshot is being taken.
                     for _ in 0..self.random.random_range(0..4) {
                         let delay = self.random.random_range(0..100 * MS);
                         self.after(delay, Event::Fault);
@@ -289,12 +289,12 @@ impl Simulation {
 
     fn fault(&mut self) {
         match self.random.random_range(0..10) {
-            // Another leader, who knows nothing of what was answered.
+            // A new leader, which has none of the earlier answers.
             0..2 => {
                 self.cuts = Cuts::default();
                 self.leads_since = self.world.state.revision().next();
             }
-            // A server restarts: what it had in memory is gone.
+            // A server restarts and loses its in-memory state.
             2..4 => {
                 let n = self.random.random_range(1..=SERVERS);
                 self.process += 1;
@@ -304,7 +304,7 @@ impl Simulation {
                 let map = Rc::clone(&self.newest);
                 self.at(device, |thread| thread.restart(map));
             }
-            // Leads move.
+            // Primary roles move.
             _ => {
                 let pgs: Vec<_> = self.world.state.all_pgs().cloned().collect();
                 let moves = (0..3).filter_map(|_| {
@@ -319,7 +319,7 @@ impl Simulation {
         }
     }
 
-    /// The promise, for every snapshot that was taken. Returns how many there are.
+    /// Checks the consistency of every snapshot taken, and returns their number.
     fn judge(&self) -> Result<usize, String> {
         let state = &self.world.state;
         let mut snapshots = 0;
@@ -345,8 +345,7 @@ impl Simulation {
                 let is_in = layers[0].is_some_and(|layer| view.sees(layer, ByteOffset(0)));
                 all.push((number, write, is_in));
             }
-            // Of all that are in, the one that was issued last: whatever was acknowledged before that has to be in,
-            // too.
+            // Find the last-issued write in the snapshot. Every write acknowledged before it must be included too.
             let last = all.iter().filter(|(.., is_in)| *is_in).map(|(_, write, _)| write.issued).max().unwrap_or(0);
             for (number, write, is_in) in all {
                 let before = write.acknowledged.is_some_and(|at| at < last.max(*asked));

@@ -1,5 +1,5 @@
-//! A model of the data thread of one device, as far as cuts are concerned: its map, its gate, the heads in force, and
-//! copies that are equal once a primary serves (S1). Blocks of data are the numbers of writes.
+//! A model of one device's data thread for snapshot barriers: its map, its write gate, its current head layers, and
+//! replicas that are identical once a primary serves (S1). Data blocks are represented by write numbers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,10 +13,10 @@ use crate::{
     upkeep::cuts::{AttemptId, Heard},
 };
 
-/// After that a gate opens by itself.
+/// Microseconds after which a closed write gate opens by itself.
 const CLOSED_FOR: u64 = 40_000;
 
-/// What servers are told of groups and volumes.
+/// The part of the cluster map that describes placement groups (PGs) and volumes.
 pub(super) struct Map {
     revision: Revision,
     pub(super) groups: BTreeMap<PgId, Group>,
@@ -43,7 +43,7 @@ impl Map {
         }
     }
 
-    /// The volumes of an attempt that may still succeed.
+    /// Returns the volumes and new head layers of an attempt, or nothing if it can no longer succeed.
     fn attempt(&self, id: AttemptId) -> BTreeMap<VolumeId, LayerId> {
         let open = |cut: &OpenCut| cut.id == id.cut && cut.attempt == id.attempt && !cut.void;
         let volumes = self.volumes.iter().filter(|(_, (_, cut))| cut.as_ref().is_some_and(open));
@@ -61,7 +61,7 @@ pub(super) enum Message {
         volume: VolumeId,
         pg: PgId,
     },
-    /// A primary has ordered a write.
+    /// A primary replicates a write.
     Order {
         from: DeviceId,
         pg: PgId,
@@ -75,7 +75,7 @@ pub(super) enum Message {
         epoch: Epoch,
         write: usize,
     },
-    /// A new primary makes all copies equal to its own before it serves.
+    /// A new primary makes all replicas identical to its own before it serves.
     Equal {
         from: DeviceId,
         pg: PgId,
@@ -87,11 +87,11 @@ pub(super) enum Message {
         pg: PgId,
         epoch: Epoch,
     },
-    /// The time of a gate is over.
+    /// The write gate timed out.
     Expired(AttemptId),
 }
 
-/// What a thread has to say.
+/// A thread's pending output.
 #[derive(Default)]
 pub(super) struct Out {
     pub(super) messages: Vec<(DeviceId, Message)>,
@@ -100,17 +100,17 @@ pub(super) struct Out {
     pub(super) acknowledged: Vec<(usize, usize)>,
 }
 
-/// A group that it leads.
+/// A PG for which this device is the primary.
 struct Led {
     epoch: Epoch,
     others: Vec<DeviceId>,
-    /// Whose copies are not equal yet.
+    /// Secondaries that are not reconciled yet.
     opening: BTreeSet<DeviceId>,
-    /// Writes on their way, with their clients and who has not confirmed them.
+    /// Writes in flight, each with its client and the secondaries that have not acknowledged it.
     pending: BTreeMap<usize, (usize, BTreeSet<DeviceId>)>,
 }
 
-/// What it had ordered when it closed for an attempt, and is not on every copy yet.
+/// Writes ordered before the gate closed for an attempt that are not on every replica yet.
 struct Settling {
     id: AttemptId,
     me: Member,
@@ -121,7 +121,7 @@ pub(super) struct Thread {
     device: DeviceId,
     no_gate: bool,
     map: Option<Rc<Map>>,
-    /// Durable, as the copies are.
+    /// The replica contents. They and `newest` survive a restart.
     copies: BTreeMap<PgId, Copy>,
     newest: BTreeMap<PgId, Epoch>,
     heads: BTreeMap<VolumeId, LayerId>,
@@ -131,7 +131,7 @@ pub(super) struct Thread {
     last_closed: Option<AttemptId>,
     held: Vec<Message>,
     prepares: Vec<(AttemptId, Revision)>,
-    /// What was ordered when it closed, and has to be on every copy.
+    /// Writes that must reach every replica before the attempt is reported as settled.
     settling: Option<Settling>,
     pub(super) out: Out,
 }
@@ -155,25 +155,25 @@ impl Thread {
         }
     }
 
-    /// In which layer it has a write.
+    /// Returns the layer in which this device stores a write.
     pub(super) fn has(&self, pg: PgId, write: usize) -> Option<LayerId> {
         self.copies.get(&pg)?.get(&write).copied()
     }
 
-    /// A new life, which registered and has the map that names it.
+    /// Restarts the thread in a new incarnation, with the map that names that incarnation.
     pub(super) fn restart(&mut self, map: Rc<Map>) {
         let (copies, newest) = (std::mem::take(&mut self.copies), std::mem::take(&mut self.newest));
         *self = Self { copies, newest, ..Self::new(self.device, self.no_gate) };
         self.follow(map);
     }
 
-    /// A map is in force from now on.
+    /// Applies a map, unless it is not newer than the current one.
     pub(super) fn follow(&mut self, map: Rc<Map>) {
         if self.map.as_ref().is_some_and(|mine| mine.revision >= map.revision) {
             return;
         }
         for (volume, (head, cut)) in &map.volumes {
-            // L5: of an attempt that may succeed only `close` brings the new head.
+            // L5: during an attempt that can still succeed, only `close` switches to the new head layer.
             let least = cut.as_ref().filter(|cut| !cut.void).map_or(*head, |cut| cut.from);
             let mine = self.heads.entry(*volume).or_insert(least);
             *mine = least.max(*mine);
@@ -200,7 +200,7 @@ impl Thread {
         let over = |id: &AttemptId| map.attempt(*id).is_empty();
         let opens = self.gate.as_ref().is_some_and(|(id, _)| over(id));
         let prepared = self.prepares.extract_if(.., |(_, since)| *since <= map.revision);
-        // One device each: the server is known by its number.
+        // Each server has one device, with the same number.
         let sds = SdsId(self.device.get());
         self.out.answers.extend(prepared.map(|(id, _)| (id, Heard::Prepared(sds))));
         self.map = Some(map);
@@ -272,7 +272,7 @@ impl Thread {
             Message::Equal { from, pg, epoch, copy } => {
                 let newest = self.newest.entry(pg).or_default();
                 if *newest <= epoch {
-                    // Whoever led before does not any more.
+                    // A newer epoch ends this device's primary role.
                     if *newest < epoch {
                         self.led.remove(&pg);
                     }
@@ -298,7 +298,7 @@ impl Thread {
     fn write(&mut self, client: usize, write: usize, volume: VolumeId, pg: PgId) {
         let serves = self.led.get(&pg).is_some_and(|led| led.opening.is_empty());
         if !serves {
-            // The client comes again.
+            // The client will retry.
             return;
         }
         if !self.no_gate && self.gate.as_ref().is_some_and(|(_, volumes)| volumes.contains(&volume)) {
@@ -306,7 +306,7 @@ impl Thread {
             return;
         }
         let Some(led) = self.led.get_mut(&pg) else { return };
-        // S7: one that it knows stays where it is.
+        // S7: a retried write stays in its original layer.
         let layer = *self.copies.entry(pg).or_default().entry(write).or_insert(self.heads[&volume]);
         if led.others.is_empty() {
             self.out.acknowledged.push((client, write));
@@ -319,7 +319,8 @@ impl Thread {
         }
     }
 
-    /// L7: says so when what it had ordered before it closed is on every copy, and every group that it leads is open.
+    /// L7: reports `Settled` once all writes ordered before the gate closed are on every replica and all its PGs are
+    /// reconciled.
     fn settle(&mut self) {
         let Some(Settling { id, me, waits }) = &mut self.settling else { return };
         waits.retain(|(pg, write)| self.led.get(pg).is_some_and(|led| led.pending.contains_key(write)));
