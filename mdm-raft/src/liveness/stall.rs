@@ -1,8 +1,8 @@
-//! The progress that components report, and the stalls that the leader detects (`api::stalls`).
+//! What components report of their own progress, and what the leader finds stuck (`api::stalls`).
 
 use pflex_proto::pb;
 
-/// The part of a health report that shows whether a component is making progress.
+/// The part of a health report that shows whether a component gets on with its work.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Condition {
     /// The revision of a client's map. Clients of release 0.3.0 do not report it.
@@ -15,12 +15,12 @@ pub(crate) struct Condition {
     pub(crate) volume_keys: Option<pb::VolumeKeyReport>,
 }
 
-/// One detected stall.
+/// One finding.
 #[derive(Clone, Debug)]
 pub(crate) struct Stall {
-    /// A keyword for the log, which also distinguishes two stalls of one object.
+    /// A word for the log, which also tells two findings about one object apart.
     pub(crate) kind: &'static str,
-    /// The stalled object, as `noun name`.
+    /// As `noun name`.
     pub(crate) object: String,
     /// Other objects whose `why` shows the finding.
     pub(crate) related: Vec<String>,

@@ -35,8 +35,8 @@ pub(crate) struct Thresholds {
     pub(super) silence: Duration,
     /// Delay before a broken stream plus a refused connection count as death, so that a process has time to reconnect.
     pub(super) refused: Duration,
-    /// A device with pending IO and no completion for this long is declared down. The default is generous, because a
-    /// wrong verdict on a busy disk costs a resync.
+    /// A device with pending IO and no completion for this long is declared down (S23). The default is generous,
+    /// because a wrong verdict on a busy disk costs a resync.
     pub(super) stalled: Duration,
     /// Whether a broken stream plus a refused connection count as proof of death (S8).
     pub(super) proof: bool,

@@ -26,8 +26,8 @@ pub struct Lineage {
     pub leaderships: Vec<Leadership>,
     /// Sorted, disjoint, inclusive ranges of volume ids that neither exist nor were deleted by a command in this log.
     /// They were deleted before deletions were tracked, or created after the backup that the cluster was restored from.
-    /// Ranges are added only at those two points, so there is at most one per volume that existed then, plus one per
-    /// restore.
+    /// Ranges are added only when tracking starts and by a restore or its catalogs, so their number is bounded by the
+    /// volumes that existed then, plus one per restore.
     pub unaccounted: Vec<(VolumeId, VolumeId)>,
 }
 
