@@ -42,8 +42,12 @@ mod tests {
 
     #[test]
     fn placement_is_part_of_the_format() {
-        // Stored data depends on this mapping, so changing it changes the on-disk format.
-        assert_eq!(pg_of(VtreeId(1), ChunkIndex(0), 1024), PgIndex(pg_of(VtreeId(1), ChunkIndex(0), 1 << 31).0 & 1023));
+        // These values are on disks: a change here is a change of format.
+        let pinned = [(1, 0, 816_766_696), (1, 1, 646_035_198), (7, 1 << 30, 1_989_525_087), (1 << 40, 5, 370_644_132)];
+        for (tree, chunk, hash) in pinned {
+            assert_eq!(pg_of(VtreeId(tree), ChunkIndex(chunk), 1 << 31), PgIndex(hash));
+            assert_eq!(pg_of(VtreeId(tree), ChunkIndex(chunk), 1024), PgIndex(hash & 1023));
+        }
         let spread: std::collections::BTreeSet<_> = (0..1024).map(|c| pg_of(VtreeId(7), ChunkIndex(c), 64)).collect();
         assert_eq!(spread.len(), 64, "1,024 neighbouring chunks reach all 64 groups");
     }

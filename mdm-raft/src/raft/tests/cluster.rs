@@ -117,7 +117,8 @@ async fn a_follower_says_who_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clean_shutdown_hands_over_first() {
-    let mut cluster = Cluster::start(3, 10_000).await;
+    // These members would start an election only after the test has given up, so a new leader proves the transfer.
+    let mut cluster = Cluster::with_lasting_leader(10_000).await;
     cluster.propose(domain("before")).await;
     cluster.everybody_has("before").await;
     let leader = cluster.leader().await;
@@ -127,8 +128,6 @@ async fn a_clean_shutdown_hands_over_first() {
         cluster.propose(domain("after")).await;
         println!("writes again {} ms after the leader was told to stop", began.elapsed().as_millis());
     });
-    // Without a transfer, no election would start before the old leader's lease expired.
-    assert!(cluster.0[leader].group.is_none());
     cluster.everybody_has("after").await;
     cluster.stop().await;
 }
