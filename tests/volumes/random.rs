@@ -160,6 +160,8 @@ fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
         until(cluster, &format!("volume show {name}"), |row| row["written_bytes"] == written);
         trees.entry(tree_of(cluster, name)).or_default().push(name);
     }
+    // USED counts the primaries. A resync may pack the blocks of a chunk that the other replica keeps whole.
+    let packable = trees.len() as u64 * MAX_BLOCKS * BLOCK;
     let mut in_trees = 0;
     for (tree, names) in trees {
         let bytes = BLOCK * blocks_held(&names.iter().map(|name| &model.0[*name]).collect::<Vec<_>>());
@@ -177,7 +179,7 @@ fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
         let lists = ["volume", "snapshot"].map(|noun| cluster.json(&format!("{noun} list -o json")));
         let volumes = lists.iter().flat_map(|list| list.as_array().unwrap());
         let allocated: u64 = volumes.map(|volume| number(volume, "allocated_bytes")).sum();
-        (2 * used(pools)).abs_diff(on_devices) < BLOCK && on_devices >= 2 * in_trees && allocated == used(pools)
+        (2 * used(pools)).abs_diff(on_devices) < packable && on_devices >= 2 * in_trees && allocated == used(pools)
     });
 }
 
