@@ -58,6 +58,8 @@ pflex_common::instruments! {
     JOBS_LEFT: UpDownCounter = "pflex.cluster.job.left", "{group}", [];
     /// Lagging maps and logs, requests that have waited long, jobs without progress, and MDMs that are short of disk space.
     STALLS: UpDownCounter = "pflex.cluster.stall.count", "{finding}", [];
+    /// Snapshot schedules by state: `ok`, or `failing` while a snapshot that is due cannot be taken.
+    SCHEDULES: UpDownCounter = "pflex.cluster.schedule.count", "{schedule}", ["pflex.state"];
 
     /// Placement groups by state: `active`, `degraded` (fewer copies than wanted), `unavailable`, or `unassigned` (without
     /// devices yet).
@@ -100,6 +102,9 @@ pub(crate) fn publish(api: Api) -> Observer {
         if leads {
             cluster(readings, &api.known_status());
             readings.put(&STALLS, [], whole(api.reports().stalls().len()));
+            let (all, failing) = (api.look(|state| state.all_policies().len()), api.failing_schedules().len());
+            readings.put(&SCHEDULES, [&"ok"], whole(all.saturating_sub(failing)));
+            readings.put(&SCHEDULES, [&"failing"], whole(failing));
             let facts = api.device_facts();
             api.look(|state| rows(readings, state, &facts));
         }

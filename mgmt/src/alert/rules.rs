@@ -57,6 +57,8 @@ rules! {
     Clock = "clock-off",
     /// A certificate ends soon, and who shows it is then refused.
     Certificate = "certificate-ends",
+    /// A snapshot that is due cannot be taken.
+    Schedule = "schedule-failing",
     /// Whatever else the cluster says.
     Reason = "cluster-reason",
 }
@@ -85,11 +87,17 @@ pub(crate) fn findings(reading: &Reading, was_open: impl Fn(Rule, &str) -> bool)
     }
     found.extend(rebuilds(reading));
     found.extend(audit(reading));
+    found.extend(schedules(reading));
     add_reasons(reading, &mut found);
     // These have nothing to do with what else is wrong with the same object.
     found.extend(clocks(reading));
     found.extend(reading.certificates.known.iter().filter_map(|one| certificate(one, reading.taken_at_ms)));
     found
+}
+
+fn schedules(reading: &Reading) -> impl Iterator<Item = Finding> {
+    let reasons = reading.status.reasons.iter().filter(|reason| reason.object.starts_with("schedule "));
+    reasons.map(|reason| finding(Rule::Schedule, &reason.object, Severity::Warning, &reason.why))
 }
 
 /// The cluster says it in words only. Should they change, the alert is a [`Rule::Reason`], and nothing is lost.
@@ -400,6 +408,16 @@ mod tests {
         assert!(said[0].text.ends_with("The cluster says: x; x"), "a second reason is not lost: {}", said[0].text);
         reading.servers[0].sds.as_mut().unwrap().maintenance_since_ms = Some(1);
         assert_eq!(found(&reading), [(Rule::Reason, Severity::Critical)], "what was announced is no alert");
+    }
+
+    #[test]
+    fn a_schedule_that_cannot_run_is_one_alert_with_its_cause() {
+        let mut reading = Reading::default();
+        let why = "the limit of 126 snapshots is reached";
+        reading.status.reasons =
+            vec![Reason { object: "schedule s".into(), severity: "warning".into(), why: why.into() }];
+        assert_eq!(found(&reading), [(Rule::Schedule, Severity::Warning)]);
+        assert_eq!(findings(&reading, |_, _| false)[0].text, why);
     }
 
     #[test]
