@@ -1,5 +1,7 @@
 //! `pflex schedule`: snapshots that the cluster takes, and deletes again, by itself.
 
+use std::io::{self, IsTerminal as _};
+
 use clap::Subcommand;
 use pflex_common::clock::wall_ms;
 use pflex_mdm::state::model;
@@ -54,7 +56,7 @@ pub(super) enum Verb {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Change its interval, time or retention. If snapshots would be deleted for that, it lists them and asks.
+    /// Change its interval, time or retention. If snapshots would be deleted for that, it lists them, and asks at a terminal.
     #[command(after_help = "Example:\n  pflex schedule set hourly --keep 48")]
     Set {
         #[arg(add = Of::Schedules.candidates())]
@@ -203,6 +205,8 @@ async fn set(
             if let more @ 1.. = count.saturating_sub(deleted_snapshots.len() as u64) {
                 eprintln!("  and {more} more");
             }
+            // Scripts have always been able to lower the retention. They get the list, and go on.
+            args.yes |= !(io::stdin().is_terminal() && io::stderr().is_terminal());
             format!("{what} and delete {count} of its snapshots")
         }
         None if !is_same => {

@@ -26,6 +26,8 @@ fn the_console_manages_schedules_and_the_gateway_keeps_their_calendars() {
         "schedules/create",
         json!({"schedule": "s", "every": "1d", "keep": "7", "at": "2:30", "time_zone": "Asia/Tokyo"}),
     );
+    let month = post(&api, &token, "schedules/change", json!({"schedule": "s", "every": "1M"}));
+    assert!(text(&month["error"]).contains("ambiguous"), "{month}");
     done("schedules/assign", json!({"schedule": "s", "volume": "demo"}));
     done("schedules/change", json!({"schedule": "s", "on": "sun"}));
     let change = json!({"autoSnapshotCreationCadenceInMin": 60, "numOfRetainedSnapshotsPerLevel": [24, 7]});

@@ -13,6 +13,7 @@ mod kit;
 mod lost_mdms;
 mod model;
 mod random;
+mod schedules;
 mod transfers;
 
 use kit::{Cluster, io::disk_of, stderr};

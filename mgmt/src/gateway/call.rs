@@ -46,6 +46,8 @@ pub(super) struct Call {
     pub(super) app: Arc<App>,
     pub(super) caller: Caller,
     pub(super) role: UserRole,
+    /// Of a change, for the `Warning` header of its answer.
+    pub(super) warning: std::sync::OnceLock<Option<String>>,
     /// Keeps the session from replacing the token that `caller` sends.
     pub(super) _token: OwnedRwLockReadGuard<Tokens>,
 }

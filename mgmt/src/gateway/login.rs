@@ -87,7 +87,7 @@ impl Logins {
         if !session.goes_on().await {
             return Err(ended());
         }
-        Ok(Call { app: Arc::clone(app), caller, role: session.role, _token: held })
+        Ok(Call { app: Arc::clone(app), caller, role: session.role, warning: Default::default(), _token: held })
     }
 
     async fn verify(&self, app: &App, text: &str) -> Result<(Arc<Session>, Serial)> {

@@ -108,8 +108,10 @@ async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Resp
             let call = admit().await?;
             params.refuse_unsafe_fields()?;
             let mut response = Json(call.change(change, &params).await?).into_response();
-            if let Some(warning) = params.ignored() {
-                unknown::warn(&mut response, &warning);
+            let warnings: Vec<String> =
+                call.warning.get().cloned().flatten().into_iter().chain(params.ignored()).collect();
+            if !warnings.is_empty() {
+                unknown::warn(&mut response, &warnings.join("; "));
             }
             return Ok(response);
         }

@@ -58,11 +58,12 @@ impl Api {
         let (set, clocks) = (set_policy(&request)?, self.clocks());
         let _exclusive = self.schedules().lock().await;
         // A request that is wrong is refused by the log, where its retry finds the same answer.
-        let prepare = |state: &State| {
-            let (old, new) = changed(state, &set).ok()?;
-            prepare_change(state, old?, &new, clocks)
+        let prepare = |state: &State| match changed(state, &set) {
+            Ok((Some(old), new)) => prepare_change(state, old, &new, clocks),
+            Ok((None, _)) | Err(_) => Ok(None),
         };
-        if let Some(body) = self.read(false, prepare).await?.1.filter(|_| !dry_run::is_active()) {
+        let prepared = self.read(false, prepare).await?.1.map_err(|why| status::status(Reason::LimitReached, why))?;
+        if let Some(body) = prepared.filter(|_| !dry_run::is_active()) {
             self.propose(None, body).await?;
         }
         let id = self.create(request.request, Body::SetPolicy(set)).await?;

@@ -26,6 +26,8 @@ struct Cluster {
     skew_ms: u64,
     /// Storage servers complete cuts.
     cuts_end: bool,
+    /// So many of the oldest cuts never end.
+    stuck_cuts: usize,
     ticks: usize,
 }
 
@@ -37,7 +39,8 @@ impl Cluster {
             world.ok(create_volume(name, GIB));
             world.ok(follow(name, "s"));
         }
-        let mut cluster = Self { world, scheduler: Scheduler::default(), skew_ms: START_MS, cuts_end: true, ticks: 0 };
+        let mut cluster =
+            Self { world, scheduler: Scheduler::default(), skew_ms: START_MS, cuts_end: true, stuck_cuts: 0, ticks: 0 };
         cluster.settle();
         cluster
     }
@@ -57,7 +60,9 @@ impl Cluster {
             let step = self.scheduler.step(state, state.policy_by_name("s").unwrap(), clocks);
             let finish =
                 |cut| if retention::cut_deletes_too_much(state, cut) { abandon(cut.id.0) } else { end(cut.id.0, 1) };
-            let Some(body) = step.or_else(|| state.all_cuts().next().filter(|_| self.cuts_end).map(finish)) else {
+            let Some(body) =
+                step.or_else(|| state.all_cuts().nth(self.stuck_cuts).filter(|_| self.cuts_end).map(finish))
+            else {
                 return;
             };
             assert!(body.since() <= SNAPSHOTS_VERSION, "release 0.3.0 cannot apply {body:?}");
@@ -92,7 +97,7 @@ impl Cluster {
     fn set(&mut self, body: Body) {
         let Body::SetPolicy(set) = &body else { panic!("{body:?}") };
         let new = self.world.state.preview_policy(set).unwrap();
-        if let Some(prepare) = prepare_change(&self.world.state, self.policy(), &new, self.clocks()) {
+        if let Some(prepare) = prepare_change(&self.world.state, self.policy(), &new, self.clocks()).unwrap() {
             self.world.ok(prepare);
         }
         self.world.ok(body);
@@ -301,4 +306,67 @@ fn the_ledger_of_the_longest_retention_fits_into_labels() {
     cluster.world.ok(ledger.save(&cluster.world.state, cluster.policy()).unwrap());
     assert_eq!(Ledger::of(&cluster.world.state, cluster.policy()), ledger);
     assert_eq!(ledger.save(&cluster.world.state, cluster.policy()), None);
+}
+
+#[test]
+fn many_blocked_volumes_leave_the_levels_of_the_others_alone() {
+    let mut cluster = Cluster::new(1, &[3, 2]);
+    let blocked: Vec<String> = (0..9).map(|n| format!("b{n}")).collect();
+    for name in &blocked {
+        cluster.world.ok(create_volume(name, GIB));
+        cluster.world.ok(follow(name, "s"));
+    }
+    cluster.run(1);
+    cluster.world.ok(begin(&blocked.iter().map(|name| (name.as_str(), "stuck")).collect::<Vec<_>>()));
+    cluster.stuck_cuts = 1;
+    for _ in 0..7 {
+        cluster.wait_ms(MINUTE);
+    }
+    assert_eq!(cluster.kept("v"), "3* 5 6* 7 8");
+    let ledger = Ledger::of(&cluster.world.state, cluster.policy());
+    assert!(ledger.levels.keys().all(|(_, volume)| volume.is_none()), "{ledger:?}");
+    cluster.stuck_cuts = 0;
+    cluster.settle();
+    cluster.wait_ms(10_000);
+    assert_eq!([cluster.kept("b0"), cluster.kept("b8")], ["1 8*", "1 8*"]);
+}
+
+#[test]
+fn leftovers_of_other_volumes_do_not_crowd_out_levels_and_a_change_that_would_lose_some_is_refused() {
+    let mut cluster = Cluster::new(1, &[2, 100]);
+    // Long numbers fill the ledger sooner.
+    cluster.world.now += 100_000_000_000_000 * MINUTE;
+    cluster.world.ok(follow("w", ""));
+    cluster.set(set_policy("s", 1, &[100]));
+    let tick = |cluster: &mut Cluster| {
+        cluster.world.now += MINUTE;
+        let tick = super::policies::due(&cluster.world.state, LogTime(cluster.world.now)).remove(0);
+        cluster.world.ok(tick);
+        let cut = cluster.world.state.all_cuts().next().unwrap().id;
+        cluster.world.ok(end(cut.0, 1));
+    };
+    (0..75).for_each(|_| tick(&mut cluster));
+    cluster.world.ok(follow("v", ""));
+    cluster.world.ok(follow("w", "s"));
+    (0..75).for_each(|_| tick(&mut cluster));
+    cluster.world.ok(follow("v", "s"));
+    let new = Policy { keep: vec![2, 100], ..cluster.policy().clone() };
+    assert!(prepare_change(&cluster.world.state, cluster.policy(), &new, cluster.clocks()).is_err());
+    cluster.world.ok(follow("w", ""));
+    cluster.set(set_policy("s", 1, &[2, 100]));
+    let kept = cluster.kept("v");
+    assert!(kept.split(' ').count() == 75 && !kept.contains('*'), "{kept}");
+}
+
+#[test]
+fn a_schedule_without_a_free_label_still_ticks() {
+    let mut cluster = Cluster::new(1, &[2]);
+    cluster.world.ok(delete_policy("s"));
+    cluster.world.ok(set_policy("s", 1, &[2]));
+    cluster.world.ok(follow("v", "s"));
+    let labels = (0..16).map(|n| (format!("k{n}"), "x".to_owned())).collect();
+    let kind = pflex_proto::pb::EntityKind::Schedule.into();
+    cluster.world.ok(Body::SetLabels(proto::SetLabels { kind, name: "s".into(), labels }));
+    cluster.run(3);
+    assert_eq!((cluster.kept("v").as_str(), cluster.failure()), ("2 3", ""));
 }

@@ -19,7 +19,7 @@ use crate::{
     command::{Body, proto},
     state::{
         State,
-        limits::MAX_LABEL_BYTES,
+        limits::{MAX_LABEL_BYTES, MAX_LABELS},
         model::{Entity, Policy},
     },
 };
@@ -92,7 +92,13 @@ impl Ledger {
         (!labels.is_empty()).then_some(Body::SetLabels(proto::SetLabels { kind, name, labels }))
     }
 
-    fn labels(&self) -> BTreeMap<String, String> {
+    /// Whether [`save`](Self::save) stores every level.
+    pub fn fits(&self) -> bool {
+        self.level_labels().len() <= MAX_LEVEL_LABELS
+    }
+
+    /// The newest entries first.
+    fn level_labels(&self) -> Vec<String> {
         let mut chunks: Vec<String> = Vec::new();
         for ((number, volume), level) in self.levels.iter().rev() {
             let entry = format!("{number}:{level}{}", volume.map(|id| format!(":{id}")).unwrap_or_default());
@@ -101,7 +107,11 @@ impl Ledger {
                 None => chunks.push(entry),
             }
         }
-        let levels = (0..MAX_LEVEL_LABELS).map(|n| format!("{LEVELS}{n}")).zip(chunks);
+        chunks
+    }
+
+    fn labels(&self) -> BTreeMap<String, String> {
+        let levels = (0..MAX_LEVEL_LABELS).map(|n| format!("{LEVELS}{n}")).zip(self.level_labels());
         let others = [
             (ORIGIN, self.origin_ms.map(|ms| ms.to_string())),
             (SINCE, (self.since_ms != 0).then(|| self.since_ms.to_string())),
@@ -115,6 +125,11 @@ impl Ledger {
 /// Whether a label belongs to a ledger. Users neither see nor change those.
 pub fn is_reserved(kind: EntityKind, key: &str) -> bool {
     kind == EntityKind::Schedule && ([ORIGIN, SINCE, DUE, DONE].contains(&key) || key.starts_with(LEVELS))
+}
+
+pub(super) fn has_free_label(state: &State, policy: &Policy) -> bool {
+    let row = state.properties_of(Entity { kind: EntityKind::Schedule, id: policy.id.0 });
+    row.is_none_or(|row| row.labels.len() < MAX_LABELS)
 }
 
 fn stored<'a>(state: &'a State, policy: &Policy) -> impl Iterator<Item = (&'a String, &'a String)> + use<'a> {

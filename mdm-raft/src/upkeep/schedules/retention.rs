@@ -97,15 +97,24 @@ pub fn open_tick(state: &State, policy: &Policy) -> Option<Minute> {
     })
 }
 
-/// Records the level of every snapshot of the schedule, and forgets the runs that have none left.
+/// Records the level of every snapshot of the schedule, and forgets the entries that have none. If they do not all fit, those of
+/// volumes that have left the schedule are forgotten too: nothing deletes their snapshots.
 pub fn pin_levels(state: &State, policy: &Policy, ledger: &mut Ledger) {
-    let members = state.all_snapshots().filter_map(|snapshot| member(policy, ledger, snapshot));
-    let mut numbers: BTreeSet<u64> = members.map(|one| one.number).collect();
-    numbers.extend(open_tick(state, policy).map(|minute| minute.0));
-    let newest = ledger.number;
-    ledger.levels.retain(|(number, _), _| *number == newest || numbers.contains(number));
-    for number in numbers {
-        ledger.levels.entry((number, None)).or_insert_with(|| policy.level(Minute(number)));
+    let members: Vec<_> = state.all_snapshots().filter_map(|snapshot| member(policy, ledger, snapshot)).collect();
+    let open = open_tick(state, policy).map(|minute| minute.0);
+    let pin = |ledger: &mut Ledger, members: &mut dyn Iterator<Item = &Kept<'_>>| {
+        let mut used: BTreeSet<_> = members.flat_map(|it| [(it.number, None), (it.number, it.snapshot.of)]).collect();
+        used.extend(open.map(|number| (number, None)));
+        let newest = ledger.number;
+        ledger.levels.retain(|key, _| key.0 == newest || used.contains(key));
+        for key in used.into_iter().filter(|(_, volume)| volume.is_none()) {
+            ledger.levels.entry(key).or_insert_with(|| policy.level(Minute(key.0)));
+        }
+    };
+    pin(ledger, &mut members.iter());
+    if !ledger.fits() {
+        let followers: BTreeSet<_> = state.followers(policy.id).map(|volume| Some(volume.id)).collect();
+        pin(ledger, &mut members.iter().filter(|one| followers.contains(&one.snapshot.of)));
     }
 }
 

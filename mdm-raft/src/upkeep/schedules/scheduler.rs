@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::ids::{PoolId, VolumeId};
 
 use super::{
-    Clocks, Ledger, retention,
+    Clocks, Ledger, ledger, retention,
     timetable::{self, MINUTE_MS, Slot, Timetable},
 };
 use crate::{
@@ -33,8 +33,8 @@ const RETRY_MS: u64 = 10_000;
 const RECHECK_MS: u64 = 1_000;
 /// Snapshots in one `DeleteSnapshots`, far below the size limit of a command.
 const MAX_DELETED: usize = 512;
-/// Volumes with a level of their own in one run. With more, all get the highest level, so that the ledger stays small.
-const MAX_OWN_LEVELS: usize = 8;
+/// Snapshots with a level of their own in one ledger, which must leave room for 125 runs. Further ones get the level of their run.
+const MAX_OWN_LEVELS: usize = 48;
 
 /// Why a schedule does not keep its promise.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,6 +68,7 @@ struct View<'a> {
     state: &'a State,
     policy: &'a Policy,
     ledger: Ledger,
+    timetable: Timetable,
     clocks: Clocks,
 }
 
@@ -83,24 +84,26 @@ impl Scheduler {
         if clocks.log.get() < self.next_step_ms {
             return None;
         }
-        let view = View { state, policy, ledger: Ledger::of(state, policy), clocks };
-        let Some(origin_ms) = view.ledger.origin_ms else {
+        let ledger = Ledger::of(state, policy);
+        // A schedule whose users have taken all its labels still runs, by `RunTick` and log time.
+        if ledger.origin_ms.is_none() && ledger::has_free_label(state, policy) {
             let since_ms = if policy.calendar.is_some() { clocks.log.get() } else { 0 };
-            return Ledger { origin_ms: Some(origin_now(clocks)), since_ms, ..view.ledger }.save(state, policy);
-        };
+            return Ledger { origin_ms: Some(origin_now(clocks)), since_ms, ..ledger }.save(state, policy);
+        }
+        let origin_ms = ledger.origin_ms.unwrap_or_else(|| origin_now(clocks));
         let timetable = Timetable::of(policy, origin_ms).map_err(|why| self.refused(&why, clocks)).ok()?;
-        let (now_ms, reached_ms) = (timetable.now(clocks), view.ledger.due_ms.max(view.ledger.since_ms));
+        let (now_ms, reached_ms) = (timetable.now(clocks), ledger.due_ms.max(ledger.since_ms));
         if now_ms + MINUTE_MS < reached_ms {
             // The wall clock was set back. Without a new origin the schedule would pause for as long.
-            return Ledger { origin_ms: Some(clocks.wall_ms.saturating_sub(reached_ms)), ..view.ledger }
-                .save(state, policy);
+            return Ledger { origin_ms: Some(clocks.wall_ms.saturating_sub(reached_ms)), ..ledger }.save(state, policy);
         }
-        let slot = Some(timetable.latest(now_ms)).filter(|slot| slot.at_ms > handled_ms(policy, &view.ledger));
+        let view = View { state, policy, ledger, timetable, clocks };
+        let slot = Some(view.timetable.latest(now_ms)).filter(|slot| slot.at_ms > handled_ms(policy, &view.ledger));
         self.tick = retention::open_tick(state, policy).or(self.tick.filter(|minute| *minute == policy.last));
         let recorded = Some(view.ledger.number).filter(|number| *number != view.ledger.done);
         match (self.tick.map(|minute| minute.0).or(recorded), slot) {
-            (Some(number), _) => self.resume(&view, number, slot.map(|slot| (&timetable, slot))),
-            (None, Some(slot)) => self.begin(&view, &timetable, slot),
+            (Some(number), _) => self.resume(&view, number, slot),
+            (None, Some(slot)) => self.begin(&view, slot),
             (None, None) => {
                 self.complete();
                 None
@@ -124,20 +127,17 @@ impl Scheduler {
         self.late_since_ms.is_some()
     }
 
-    fn begin(&mut self, view: &View<'_>, timetable: &Timetable, slot: Slot) -> Option<Body> {
-        let View { state, policy, ref ledger, clocks } = *view;
+    fn begin(&mut self, view: &View<'_>, slot: Slot) -> Option<Body> {
+        let View { state, policy, ref ledger, clocks, .. } = *view;
         (self.tick, self.next_cut_ms, self.due_ms) = (None, 0, slot.at_ms);
         self.taken.clear();
         let volumes: Vec<&Volume> = state.followers(policy.id).collect();
         let is_free = |number| volumes.iter().all(|it| state.volume_by_name(&view.full_name(it, number)).is_none());
         let number = ((slot.at_ms / MINUTE_MS).max(ledger.number + 1)..).find(|number| is_free(*number))?;
-        let level_since = |time_ms| timetable::level(&policy.keep, timetable.latest(time_ms).index, slot.index);
-        let level_of = |volume: &&Volume| {
-            let newest = retention::kept(state, policy, ledger, volume).first().map(|one| one.number);
-            let taken_ms = newest.map_or(u64::MAX, |number| number.saturating_add(1).saturating_mul(MINUTE_MS) - 1);
-            (volume.id, level_since(taken_ms.min(handled_ms(policy, ledger))))
-        };
-        let levels: BTreeMap<VolumeId, usize> = volumes.iter().map(level_of).collect();
+        let handled = view.timetable.latest(handled_ms(policy, ledger));
+        let of_schedule = timetable::level(&policy.keep, handled.index, slot.index);
+        let level_of = |volume: &&Volume| view.missed_level(volume, slot).max(of_schedule);
+        let levels: Vec<usize> = volumes.iter().map(level_of).collect();
 
         let minute = Minute(number);
         let suits = |volume: &&Volume| {
@@ -148,28 +148,22 @@ impl Scheduler {
             && ledger.number == ledger.done
             && policy.due(Minute::of(clocks.log)) == Some(minute)
             && slot.at_ms == number * MINUTE_MS
-            && levels.values().all(|level| *level == policy.level(minute));
+            && levels.iter().all(|level| *level == policy.level(minute));
         if is_ordinary && volumes.iter().all(suits) {
             self.tick = Some(minute);
             return Some(Body::RunTick(proto::RunTick { policy_id: policy.id.0, minute: number }));
         }
 
         let mut ledger = Ledger { due_ms: slot.at_ms, number, ..ledger.clone() };
+        // A volume that has missed more gets its own level when it is taken.
+        ledger.levels.insert((number, None), levels.into_iter().min().unwrap_or(0));
         retention::pin_levels(state, policy, &mut ledger);
-        let lowest = levels.values().copied().min().unwrap_or(0);
-        let own: Vec<_> = levels.iter().filter(|(_, level)| **level > lowest).collect();
-        if own.len() > MAX_OWN_LEVELS {
-            ledger.levels.insert((number, None), levels.values().copied().max().unwrap_or(0));
-        } else {
-            ledger.levels.insert((number, None), lowest);
-            ledger.levels.extend(own.into_iter().map(|(volume, level)| ((number, Some(*volume)), *level)));
-        }
         ledger.save(state, policy)
     }
 
     /// Goes on with run `number`. A tick that has become due since replaces it.
-    fn resume(&mut self, view: &View<'_>, number: u64, newer: Option<(&Timetable, Slot)>) -> Option<Body> {
-        let View { state, policy, ref ledger, clocks } = *view;
+    fn resume(&mut self, view: &View<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
+        let View { state, policy, ref ledger, clocks, .. } = *view;
         let volumes: Vec<&Volume> = state.followers(policy.id).collect();
         let has_it = |volume: &&&Volume| state.volume_by_name(&view.full_name(volume, number)).is_some();
         self.taken.extend(volumes.iter().filter(has_it).map(|volume| volume.id));
@@ -201,7 +195,7 @@ impl Scheduler {
             return ledger.save(state, policy);
         }
         match newer {
-            Some((timetable, slot)) => self.begin(view, timetable, slot),
+            Some(slot) => self.begin(view, slot),
             None => self.take(view, number, &missing, late_ms),
         }
     }
@@ -214,14 +208,18 @@ impl Scheduler {
             let of_pool = pools.entry(volume.pool).or_insert_with(|| pool_obstacle(view.state, volume.pool));
             match view.state.snapshot_obstacle(volume, &name).or_else(|| of_pool.clone()) {
                 Some(obstacle) => blocked.push((*volume, obstacle)),
-                None => ready.push(proto::CutTarget { volume: volume.name.clone(), name: name.clone() }),
+                None => ready.push(*volume),
             }
         }
         let waits_for_group = late_ms < GROUP_WAIT_MS && missing.iter().any(|volume| volume.cut.is_some());
         if !ready.is_empty() && now_ms >= self.next_cut_ms && !waits_for_group {
+            if let Some(record) = view.record_own_levels(number, &ready) {
+                return Some(record);
+            }
             self.next_cut_ms = now_ms + RECHECK_MS;
-            let purpose = proto::CutPurpose::Snapshots.into();
-            return Some(Body::BeginCut(proto::BeginCut { purpose, targets: ready, options: None }));
+            let target = |volume: &&Volume| proto::CutTarget { volume: volume.name.clone(), name: name.clone() };
+            let (purpose, targets) = (proto::CutPurpose::Snapshots.into(), ready.iter().map(target).collect());
+            return Some(Body::BeginCut(proto::BeginCut { purpose, targets, options: None }));
         }
         blocked.sort_by_key(|(_, obstacle)| !obstacle.is_lasting);
         let worst = blocked.first().map(|(volume, obstacle)| (*volume, obstacle));
@@ -234,7 +232,7 @@ impl Scheduler {
 
     /// Old snapshots go only once the new one exists, unless they leave no room for it.
     fn delete_surplus(&self, view: &View<'_>, volumes: &[&Volume]) -> Option<Body> {
-        let View { state, policy, ref ledger, clocks } = *view;
+        let View { state, policy, ref ledger, clocks, .. } = *view;
         let is_full = |volume: &Volume| state.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME;
         let snapshots: Vec<String> = volumes
             .iter()
@@ -258,6 +256,24 @@ impl Scheduler {
 }
 
 impl View<'_> {
+    /// The highest level whose period has begun between the volume's newest snapshot and `slot`.
+    fn missed_level(&self, volume: &Volume, slot: Slot) -> usize {
+        retention::kept(self.state, self.policy, &self.ledger, volume).first().map_or(0, |newest| {
+            let taken = self.timetable.latest(newest.number.saturating_add(1).saturating_mul(MINUTE_MS) - 1);
+            timetable::level(&self.policy.keep, taken.index, slot.index)
+        })
+    }
+
+    /// The command that gives those of `volumes` their level that have missed a higher one than the run has.
+    fn record_own_levels(&self, number: u64, volumes: &[&Volume]) -> Option<Body> {
+        let (mut ledger, slot) = (self.ledger.clone(), self.timetable.latest(self.ledger.due_ms));
+        let used = ledger.levels.keys().filter(|(_, volume)| volume.is_some()).count();
+        let missed = volumes.iter().map(|volume| (volume.id, self.missed_level(volume, slot)));
+        let higher = missed.filter(|(id, level)| self.ledger.level(number, *id).is_some_and(|run| *level > run));
+        ledger.levels.extend(higher.take(MAX_OWN_LEVELS.saturating_sub(used)).map(|(id, it)| ((number, Some(id)), it)));
+        ledger.fits().then(|| ledger.save(self.state, self.policy)).flatten()
+    }
+
     fn name(&self, number: u64) -> String {
         format!("{}.{number}", self.policy.name)
     }
@@ -277,7 +293,10 @@ pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
 }
 
 /// The command that must precede the change of a schedule from `old` to `new`, so that its snapshots keep their levels.
-pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks) -> Option<Body> {
+///
+/// # Errors
+/// If the levels do not fit into the ledger. The change would then delete snapshots that no preview has named.
+pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks) -> Result<Option<Body>, String> {
     let mut ledger = Ledger::of(state, old);
     if (old.every_minutes, &old.keep) != (new.every_minutes, &new.keep) {
         retention::pin_levels(state, old, &mut ledger);
@@ -285,7 +304,14 @@ pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks)
     if new.calendar.is_some() && (old.every_minutes, &old.calendar) != (new.every_minutes, &new.calendar) {
         ledger.since_ms = ledger.origin_ms.map_or(0, |origin_ms| clocks.wall_ms.saturating_sub(origin_ms));
     }
-    ledger.save(state, old)
+    if !ledger.fits() {
+        let remedy = "delete old snapshots, or unassign volumes that have not been taken for long";
+        return Err(format!(
+            "schedule {}: its snapshots are of too many runs to keep their levels; {remedy}",
+            old.name
+        ));
+    }
+    Ok(ledger.save(state, old))
 }
 
 fn origin_now(clocks: Clocks) -> u64 {

@@ -4,7 +4,7 @@ use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
 use serde_json::json;
 
 use crate::{
-    cluster::change,
+    cluster::{ask, change},
     gateway::{
         Error, Result,
         call::{Call, label},
@@ -58,6 +58,11 @@ impl Call {
         let every_minutes = params.need("autoSnapshotCreationCadenceInMin")?;
         let keep = params.need("numOfRetainedSnapshotsPerLevel")?;
         let request = pb::SetScheduleRequest { schedule, every_minutes, keep, must_be_new, ..Default::default() };
+        match ask!(self.caller, SnapshotsClient.preview_schedule(request.clone())) {
+            // An MDM of release 0.3.0 has no preview.
+            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {}
+            preview => drop(self.warning.set(deletions(&preview?))),
+        }
         Ok(Kind::SnapshotPolicy.id(change!(self.caller, SnapshotsClient.set_schedule(request))?.id))
     }
 
@@ -66,5 +71,28 @@ impl Call {
         let request = pb::AssignScheduleRequest { request: None, volume: volume.reference(), schedule };
         change!(self.caller, SnapshotsClient.assign_schedule(request))?;
         Ok(())
+    }
+}
+
+/// The protocol cannot ask, so a change that deletes snapshots is answered with a warning.
+fn deletions(preview: &pb::SchedulePreview) -> Option<String> {
+    /// Clients limit the size of headers.
+    const MAX_NAMES: usize = 10;
+    let names = &preview.deleted_snapshots[..preview.deleted_snapshots.len().min(MAX_NAMES)];
+    let (count, more) =
+        (preview.deleted_count, if preview.deleted_count > names.len() as u64 { " and more" } else { "" });
+    (count > 0).then(|| format!("{count} snapshots will be deleted with the next one: {}{more}", names.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_snapshots_are_counted_and_the_first_are_named() {
+        let deleted_snapshots = (0..12).map(|n| format!("db@s.{n}")).collect();
+        let warning = deletions(&pb::SchedulePreview { deleted_snapshots, deleted_count: 12 }).unwrap();
+        assert!(warning.starts_with("12 snapshots") && warning.ends_with("db@s.8, db@s.9 and more"), "{warning}");
+        assert_eq!(deletions(&pb::SchedulePreview::default()), None);
     }
 }

@@ -1,6 +1,6 @@
 //! What operators do with snapshot schedules.
 
-use pflex_common::input::parse_duration;
+use pflex_common::input::{duration_warning, parse_duration};
 use pflex_proto::pb::{
     AssignScheduleRequest, Calendar, DeleteScheduleRequest, ListRequest, Schedule, SchedulePreview, SetScheduleRequest,
     snapshots_client::SnapshotsClient,
@@ -108,6 +108,9 @@ fn request(name: &str, old: Schedule, given: &Given) -> Result<SetScheduleReques
 }
 
 fn minutes(text: &str) -> Result<u32, Refusal> {
+    if let Some(ambiguous) = duration_warning(text) {
+        return Err(Refusal::Value(format!("`every` is ambiguous: {ambiguous}")));
+    }
     let ms = parse_duration(text).ok().map(|duration| duration.as_millis()).filter(|ms| ms.is_multiple_of(60_000));
     ms.and_then(|ms| u32::try_from(ms / 60_000).ok())
         .ok_or_else(|| Refusal::Value(format!("`every` is “{text:.40}”; give whole minutes, like 15m, 1h or 1d")))
