@@ -190,8 +190,7 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
             status.writable_bytes.map(|left| format!(", {} left", format_size(left))).unwrap_or_default()
         ),
     );
-    let whole = status.pgs.saturating_sub(status.pgs_degraded).saturating_sub(status.pgs_unavailable);
-    line("groups", format!("{whole} whole, {} degraded, {} unavailable", status.pgs_degraded, status.pgs_unavailable));
+    line("groups", groups(status));
     if let Some(words) = rebuilds(status) {
         line("rebuild", words);
     }
@@ -286,6 +285,7 @@ fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
         .hidden("pgs", status.pgs)
         .hidden("pgs_degraded", status.pgs_degraded)
         .hidden("pgs_unavailable", status.pgs_unavailable)
+        .hidden("pgs_unassigned", status.pgs_unassigned)
         .hidden("rebuilds_running", status.rebuilds_running)
         .hidden("rebuilds_waiting", status.rebuilds_waiting)
         .hidden("rebuild_groups_left", status.rebuild_groups_left)
@@ -312,6 +312,14 @@ fn volume_rows(client: &ClientIo) -> Vec<Value> {
     client.stats.volumes.iter().map(row).collect()
 }
 
+/// The placement groups by state.
+fn groups(status: &ClusterStatus) -> String {
+    let ClusterStatus { pgs, pgs_degraded, pgs_unavailable, pgs_unassigned, .. } = *status;
+    let whole = [pgs_degraded, pgs_unavailable, pgs_unassigned].into_iter().fold(pgs, u32::saturating_sub);
+    let unassigned = if pgs_unassigned > 0 { format!(", {pgs_unassigned} unassigned") } else { String::new() };
+    format!("{whole} whole, {pgs_degraded} degraded, {pgs_unavailable} unavailable{unassigned}")
+}
+
 #[cfg(test)]
 mod tests {
     use pflex_proto::pb::ClusterMember;
@@ -330,6 +338,12 @@ mod tests {
             pgs_degraded: 40,
             ..ClusterStatus::default()
         }
+    }
+
+    #[test]
+    fn groups_without_devices_are_not_counted_as_whole() {
+        let status = ClusterStatus { pgs_unassigned: 8, ..status() };
+        assert_eq!(groups(&status), "16 whole, 40 degraded, 0 unavailable, 8 unassigned");
     }
 
     #[test]

@@ -408,6 +408,7 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
         answer.pgs += pool.pg_count;
         answer.pgs_degraded += usage.degraded;
         answer.pgs_unavailable += usage.unavailable;
+        answer.pgs_unassigned += usage.unassigned;
         for (index, freeze) in &pool.frozen {
             let what = format!(
                 "its copy on device {} is being promoted by force; pool {} gets no tokens meanwhile (`pflex pg unfreeze`)",
