@@ -16,8 +16,9 @@ const MAX_NAMES: usize = 16;
 const MAX_NAME_CHARS: usize = 64;
 
 /// Parts of the names of fields that are never ignored, with the remedy for each.
-const NEVER_IGNORED: [(&str, &str); 3] =
-    [("crypt", ENCRYPTION), ("keyfile", ENCRYPTION), ("dryrun", "only the command line has dry runs")];
+const NEVER_IGNORED: [(&str, &str); 4] =
+    [("crypt", ENCRYPTION), ("keyfile", ENCRYPTION), ("dryrun", DRY_RUN), ("checkmode", DRY_RUN)];
+const DRY_RUN: &str = "only the command line has dry runs";
 const ENCRYPTION: &str = "an encrypted volume needs the clients' key, so use `pflex volume create --key-file`";
 
 /// Why a request with this unknown field is refused; none if the field may be ignored.
@@ -84,7 +85,7 @@ mod tests {
 
     #[test]
     fn encryption_and_dry_runs_are_never_ignored() {
-        for name in ["encrypted", "Encrypt", "isEncrypted", "key_file", "dry-run", "dryRun"] {
+        for name in ["encrypted", "Encrypt", "isEncrypted", "key_file", "dry-run", "dryRun", "check_mode"] {
             assert!(refusal(name, &json!(true)).unwrap().contains(name));
             assert!(refusal(name, &json!("yes")).is_some());
             assert_eq!([json!(false), json!("FALSE"), json!(null)].map(|no| refusal(name, &no)), [None, None, None]);

@@ -25,8 +25,9 @@ use crate::{
 /// For a client to report its connections. One that does not answer has none that could fail.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Protections that the command line has as flags. An action without such a field refuses it instead of ignoring it.
-const PROTECTIONS: [&str; 7] = ["access", "bandwidth", "exclusive", "iops", "protect", "read_only", "token_mode"];
+/// Protections that the command line has as flags. An action refuses an unknown field that begins with one of these.
+const PROTECTIONS: [&str; 8] =
+    ["access", "bandwidth", "exclusive", "iops", "protect", "read_only", "retention", "token_mode"];
 
 /// Performs an action. `query` has the parameters of the URL, which no action takes.
 pub(crate) async fn run(
@@ -77,7 +78,8 @@ fn unknown_fields<'a>(action: &Action, given: &'a Given, query: &'a Given) -> Re
         if let Some(why) = unknown::refusal(name, &value) {
             return Err(Refusal::Value(why));
         }
-        if PROTECTIONS.contains(&name) && unknown::is_set(&value) {
+        let is_protection = PROTECTIONS.iter().any(|it| name.starts_with(it)) && !name.starts_with("protection_domain");
+        if is_protection && unknown::is_set(&value) {
             return Err(refuse(&[name]));
         }
     }
@@ -153,6 +155,7 @@ mod tests {
             ("volumes/create", json!({"name": "a", "encrypted": true}), "`encrypted`"),
             ("volumes/delete", json!({"volume": "a", "dry_run": true}), "`dry_run`"),
             ("volumes/snapshot", json!({"volume": "a", "protect": "30d"}), "`protect`"),
+            ("volumes/snapshot", json!({"volume": "a", "protected_until": "1h"}), "`protected_until`"),
             ("alerts/webhook", json!({"ulr": "https://example.org"}), "`ulr`"),
         ] {
             assert!(ignored(path, body).unwrap_err().contains(named), "{path}");
