@@ -106,7 +106,9 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
         }
         let idle = idle_ms(session, volume).await?;
         let was_renewed = idle.zip(last_idle).is_some_and(|(now, before)| now < before);
-        if was_renewed || open.is_some_and(|open| open > 0) || started.elapsed() >= MAX_WAIT {
+        // The client closes the connection of a killed import only after its last writes have finished.
+        let stays_open = open.is_some_and(|open| open > 0) && started.elapsed() >= QUIET;
+        if was_renewed || stays_open || started.elapsed() >= MAX_WAIT {
             return Ok(true);
         }
         if started.elapsed() >= QUIET && (open == Some(0) || idle.is_none()) {
