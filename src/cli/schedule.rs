@@ -200,7 +200,9 @@ async fn set(
     let is_same = (now.every_minutes, &now.keep) == (request.every_minutes, &request.keep);
     let action = match preview(session, &what, &request).await? {
         Some(SchedulePreview { deleted_snapshots, deleted_count: count @ 1.. }) => {
-            eprintln!("these snapshots will be deleted when the next ones have been taken:");
+            eprintln!(
+                "these snapshots will be deleted when the next ones have been taken, unless mapped or protected:"
+            );
             deleted_snapshots.iter().for_each(|name| eprintln!("  {name}"));
             if let more @ 1.. = count.saturating_sub(deleted_snapshots.len() as u64) {
                 eprintln!("  and {more} more");

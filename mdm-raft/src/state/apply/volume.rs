@@ -1,5 +1,6 @@
 //! Volumes and their mappings.
 
+use pflex_common::size::format_size;
 use pflex_proto::{
     geometry::BLOCK_SIZE,
     ids::{ByteCount, LayerId, SdcId, VolumeEpoch, VolumeId, VtreeId},
@@ -89,10 +90,11 @@ impl State {
             return Ok(());
         }
         let what = format!(
-            "pool {} would have {total} bytes of volumes, {OVERCOMMIT_RATIO} times its capacity is {}; add devices or \
-             choose a smaller size",
+            "pool {} would have {} of volumes, above its over-commit limit of {} ({OVERCOMMIT_RATIO} times its disks, divided \
+             by the copies); add devices or choose a smaller size",
             pool.name,
-            usage.limit()
+            format_size(total),
+            format_size(usage.limit().get())
         );
         Err(Refusal::new(ErrorCode::NoCapacity, object, what))
     }

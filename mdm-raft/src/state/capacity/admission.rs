@@ -63,7 +63,9 @@ impl State {
                 let capacity = self.capacity_on(&Pool { copies, ..pool.clone() }, |device| self.stays(device));
                 self.holds(pool, facts, capacity, &format!("with {copies} copies"), "add devices first")
             }
-            Operation::SetSpare { percent, .. } if percent > pool.rebuild.spare_percent => {
+            Operation::SetSpare { percent, .. }
+                if percent > pool.rebuild.spare_percent && percent <= RebuildPolicy::MAX_SPARE_PERCENT =>
+            {
                 let rebuild = RebuildPolicy { spare_percent: percent, ..pool.rebuild };
                 let capacity = self.capacity_of(&Pool { rebuild, ..pool.clone() });
                 self.holds(pool, facts, capacity, &format!("with {percent} % spare"), "add devices or free space first")
