@@ -91,6 +91,7 @@ pub(super) fn of_mappings<'a>(
 pub(super) fn of_pool(row: &PoolRow) -> Option<Vec<Cell>> {
     let pool = row.pool.as_ref()?;
     let word = match (row.pgs_unavailable, row.pgs_degraded) {
+        (0, 0) if row.pgs_unassigned > 0 => "unassigned",
         (0, 0) => "ok",
         (0, _) => "degraded",
         _ => "unavailable",
