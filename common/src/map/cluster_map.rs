@@ -1,4 +1,4 @@
-//! The map itself.
+//! The cluster map and how updates are applied to it.
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, V
 pub struct ClusterMap {
     /// The cluster.
     pub cluster: ClusterId,
-    /// As of which change.
+    /// The revision of the last applied change.
     pub revision: Revision,
     /// Raised by a restore (S19).
     pub generation: ClusterGeneration,
-    /// A restore is not over: no group is served and no chunk deleted (S19).
+    /// A restore is in progress: no PG is served and no chunk is deleted (S19).
     pub recovering: bool,
     /// The names of protection domains.
     pub domains: Table<DomainId, String>,
@@ -42,9 +42,9 @@ pub struct ClusterMap {
     pub volumes: Table<VolumeId, Arc<VolumeInfo>>,
     /// Trees with layers by id.
     pub trees: Table<VtreeId, Arc<TreeInfo>>,
-    /// The last volume id that was given out; none if the MDM cannot say what became of those that are not in `volumes`.
+    /// The highest volume id allocated; `None` if the MDM cannot tell whether ids missing from `volumes` were deleted.
     pub last_volume: Option<VolumeId>,
-    /// Ids up to it that are not in `volumes` and were not deleted either, from one to another, in order.
+    /// Sorted inclusive ranges of ids up to `last_volume` that are neither in `volumes` nor known to be deleted.
     pub unaccounted: Arc<[(VolumeId, VolumeId)]>,
 }
 
@@ -91,7 +91,7 @@ impl ClusterMap {
         insert_all(&mut self.sds, update.sds, |sds: SdsInfo| (sds.id, Arc::new(sds)))?;
         insert_all(&mut self.devices, update.devices, |device: DeviceInfo| (device.id, device))?;
         insert_all(&mut self.sdcs, update.sdcs, |sdc: SdcInfo| (sdc.id, sdc))?;
-        // Ids are given out in order, and each is told with its volume, or with the move whose new tree has it.
+        // Ids are allocated in order, and each appears as a volume or as the target tree of a move.
         let targets = update.trees.iter().filter_map(|tree| Some(tree.moving.as_ref()?.to_tree_id));
         let newest = update.volumes.iter().map(|volume| volume.id).chain(targets).max().map(VolumeId);
         self.last_volume = self.last_volume.map(|last| last.max(newest.unwrap_or_default()));
@@ -116,7 +116,7 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// A volume that came back from the servers after a restore is no longer unaccounted for: when it goes, it was deleted.
+    /// Removes volumes recovered after a restore from `unaccounted`, so that their later removal counts as a deletion.
     fn account_for(&mut self, volumes: impl Iterator<Item = VolumeId>) {
         let found: Vec<_> =
             volumes.filter(|id| id_ranges::contains(&self.unaccounted, *id)).map(|id| (id, id)).collect();
@@ -146,8 +146,8 @@ impl ClusterMap {
         }
     }
 
-    /// Whether a command deleted this volume. That the map lacks it says nothing: it may be newer than the map, or than the
-    /// backup that the cluster was restored from.
+    /// Returns whether this volume was explicitly deleted. Absence from the map is not proof: the volume may be newer
+    /// than the map, or than the backup that the cluster was restored from.
     pub fn is_deleted(&self, volume: VolumeId) -> bool {
         let unaccounted = id_ranges::contains(&self.unaccounted, volume);
         self.last_volume.is_some_and(|last| volume <= last) && !unaccounted && !self.volumes.contains_key(&volume)
@@ -164,7 +164,7 @@ impl ClusterMap {
         self.volumes.values().find(|volume| volume.name == name).map(AsRef::as_ref)
     }
 
-    /// Whether the copy on `device` is alive: device and server are, as far as the MDM knows.
+    /// Returns whether the MDM considers both `device` and its server up.
     pub fn device_alive(&self, device: DeviceId) -> bool {
         let device = self.devices.get(&device).filter(|device| device.alive);
         device.and_then(|device| self.sds.get(&device.sds)).is_some_and(|sds| sds.alive)

@@ -1,11 +1,12 @@
-//! The part of a map that one client needs, as a message again: what it keeps for a start without the MDMs.
+//! Extracts the part of the map that a client caches in order to start without the MDMs.
 
 use pflex_proto::{ids::SdcId, pb};
 
 use super::{ClusterMap, VolumeInfo, messages::plain_volume};
 
 impl ClusterMap {
-    /// The volumes mapped to `sdc` and what leads to their data, as of revision 0: whoever begins with it asks for all.
+    /// Returns the volumes mapped to `sdc` and their routing data. The revision is 0, so a watch that starts from it
+    /// fetches a full map.
     pub fn kept_for(&self, sdc: SdcId) -> pb::ClusterMap {
         let volumes: Vec<_> = self.volumes.values().filter_map(|volume| kept_volume(volume, sdc)).collect();
         let is_used = |pool: u32| volumes.iter().any(|volume| volume.pool_id == pool);

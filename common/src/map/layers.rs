@@ -1,5 +1,5 @@
-//! What the map says of layers: the trees, and where each volume stands in its tree. Servers act on it; the requests of
-//! clients never name a head.
+//! Snapshot trees in the cluster map, and each volume's position in its tree. Only SDSs use these; client requests
+//! never name a head layer.
 
 use std::sync::Arc;
 
@@ -17,28 +17,28 @@ use super::ClusterMap;
 pub struct TreeInfo {
     /// Its id.
     pub id: VtreeId,
-    /// Where its volumes are.
+    /// The pool that holds the tree's volumes.
     pub pool: PoolId,
-    /// The command that changed it last.
+    /// The revision of the last change.
     pub changed: Revision,
     /// Its layers.
     pub layers: Arc<Tree>,
-    /// Volumes that are leaving it.
+    /// The move of volumes out of this tree, if one is in progress.
     pub moving: Option<Move>,
 }
 
-/// Where a volume stands in its tree. The default is that of a volume which never had a snapshot.
+/// A volume's position in its tree. The default describes a volume that never had a snapshot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VolumeLayers {
-    /// The layer that it writes once its cut is over, or shows if it is frozen.
+    /// The layer written once any open snapshot barrier ends; for a frozen volume, the layer that it exposes.
     pub head: LayerId,
-    /// The cut that it is in.
+    /// The open snapshot barrier that includes the volume, if any.
     pub cut: Option<pb::OpenCut>,
-    /// Nobody can write it.
+    /// The volume is read-only.
     pub frozen: bool,
-    /// The volume that it is a snapshot of, which may be gone.
+    /// The source volume of a snapshot; it may have been deleted.
     pub snapshot_of: Option<VolumeId>,
-    /// What devices keep of it for a restore of the MDMs (L13); none if its tree has no layers.
+    /// The record that devices keep for an MDM restore (L13); `None` for a writable volume at layer 0.
     pub record: Option<Box<pb::Volume>>,
 }
 
@@ -81,15 +81,15 @@ impl TryFrom<pb::Tree> for TreeInfo {
 }
 
 impl ClusterMap {
-    /// The moves that are under way, each with the tree that it leaves.
+    /// Returns the moves in progress, each with its source tree.
     pub fn moves(&self) -> impl Iterator<Item = (&TreeInfo, &Move)> {
         self.trees.values().filter_map(|tree| Some((tree.as_ref(), tree.moving.as_ref()?)))
     }
 
-    /// Whether commands have left a tree without volumes, by deleting or moving them or by calling off the move that was
-    /// to fill it. As with [`Self::is_deleted`], it says nothing that the map merely lacks a tree.
+    /// Returns whether a tree was emptied by deleting or moving its volumes, or by cancelling the move into it. As with
+    /// [`Self::is_deleted`], absence from the map is not proof.
     pub fn is_tree_deleted(&self, tree: VtreeId) -> bool {
-        // Trees and volumes share their numbers.
+        // Trees and volumes share one id space.
         let first = VolumeId(tree.0);
         let left = self.is_deleted(first) || self.volumes.get(&first).is_some_and(|volume| volume.vtree != tree);
         left && !self.trees.contains_key(&tree) && self.moves().all(|(_, moving)| moving.to_tree != tree)

@@ -27,13 +27,13 @@ pub struct PoolInfo {
     pub copies: u32,
     /// How many placement groups; a power of two.
     pub pg_count: u32,
-    /// As it was made with: groups may have doubled since (S25).
+    /// The PG count at creation, before any PG split (S25).
     pub first_pg_count: u32,
-    /// Whether writes are answered from memory.
+    /// Whether writes are acknowledged from memory.
     pub writeback: bool,
-    /// Groups of which a copy is being promoted by force, and that copy: the pool gets no tokens meanwhile (S12).
+    /// PGs under forced promotion, each with the promoted device. No tokens are issued for the pool meanwhile (S12).
     pub frozen: Vec<(PgIndex, DeviceId)>,
-    /// How fast copies are filled.
+    /// The policy that limits the resync rate.
     pub rebuild: RebuildPolicy,
 }
 
@@ -46,17 +46,17 @@ pub struct SdsInfo {
     pub name: String,
     /// Its protection domain.
     pub domain: DomainId,
-    /// What it fails together with.
+    /// Its fault set.
     pub fault_set: FaultSetId,
-    /// Its data plane; none before its first registration.
+    /// Its data-plane address; `None` before its first registration.
     pub data: Option<Endpoint>,
-    /// Its control plane.
+    /// Its control-plane address.
     pub control: Option<Endpoint>,
-    /// Its management plane.
+    /// Its management-plane address.
     pub management: Option<Endpoint>,
-    /// The MDM's verdict.
+    /// Whether the MDM considers the server up.
     pub alive: bool,
-    /// The leader has seen that this process has ended (S8).
+    /// The MDM leader has proof that the process has exited (S8).
     pub proven_dead: bool,
 }
 
@@ -67,9 +67,9 @@ pub struct DeviceInfo {
     pub id: DeviceId,
     /// Its server.
     pub sds: SdsId,
-    /// As formatted.
+    /// The UUID assigned when the device was formatted.
     pub uuid: DeviceUuid,
-    /// Its life at the last registration.
+    /// Its incarnation at the last registration.
     pub incarnation: Incarnation,
     /// Its pool, if it has one.
     pub pool: Option<PoolId>,
@@ -86,7 +86,7 @@ pub struct SdcInfo {
     pub id: SdcId,
     /// Its name.
     pub name: String,
-    /// It may get tokens.
+    /// Whether the client may obtain tokens.
     pub approved: bool,
 }
 
@@ -99,23 +99,23 @@ pub enum Access {
     ReadWrite,
 }
 
-/// How much a mapping allows.
+/// The QoS limits of a mapping.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Operations a second; 0 for any.
+    /// Operations per second; 0 means unlimited.
     pub iops: u64,
-    /// Bytes a second; 0 for any.
+    /// Bytes per second; 0 means unlimited.
     pub bandwidth: u64,
 }
 
 /// A volume's use by one SDC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapping {
-    /// Who.
+    /// The client that the volume is mapped to.
     pub sdc: SdcId,
-    /// What it may do.
+    /// The access mode.
     pub access: Access,
-    /// How much of it.
+    /// The QoS limits.
     pub limits: Limits,
 }
 
@@ -130,19 +130,19 @@ pub struct VolumeInfo {
     pub pool: PoolId,
     /// Its size; a multiple of 4 KiB.
     pub size: ByteCount,
-    /// Whose chunks it shares.
+    /// The snapshot tree whose chunks the volume shares.
     pub vtree: VtreeId,
-    /// The layer that it was made with, which requests name.
+    /// The volume's initial layer, which client requests name.
     pub layer: LayerId,
-    /// Where it stands in its tree.
+    /// Its position in the snapshot tree.
     pub layers: VolumeLayers,
     /// Tokens of a lower epoch are void (S20).
     pub epoch: VolumeEpoch,
     /// How its IO is authorised.
     pub token_mode: TokenMode,
-    /// Who uses it.
+    /// Its mappings to clients.
     pub mappings: Vec<Mapping>,
-    /// The key that its data is encrypted with, wrapped by one that only clients have; empty: it is not encrypted.
+    /// The data encryption key, wrapped by a key that only clients hold; empty if the volume is unencrypted.
     pub wrapped_key: Vec<u8>,
     /// When it was created, by the wall clock.
     pub created_at_ms: u64,

@@ -1,4 +1,4 @@
-//! A table that the versions of a map share: a change copies the thousandth part of it that it is in, not the whole.
+//! A copy-on-write table shared between map versions: a change copies only one of its 1,024 buckets.
 //!
 //! Rows are in buckets by their key, and buckets are shared between versions. What differs between two versions is found
 //! by comparing buckets, so that following a change costs as much as the change. Rejected: a hash trie, which needs a
@@ -11,13 +11,13 @@ use pflex_proto::ids::{DeviceId, DomainId, PgId, PoolId, SdcId, SdsId, VolumeId,
 /// With 100,000 rows a bucket has a hundred, and the list of buckets is 8 KiB: copying either takes a microsecond.
 const BUCKETS: usize = 1_024;
 
-/// Rows in key order; none: no rows.
+/// Rows in key order; `None` if empty.
 type Bucket<K, V> = Option<Arc<Vec<(K, V)>>>;
 
 /// Rows by key, cheap to copy and to change after that. Rows should be small, or behind an `Arc`.
 #[derive(Clone)]
 pub struct Table<K, V> {
-    /// Empty, or all of them.
+    /// Either empty or exactly `BUCKETS` long.
     buckets: Arc<Vec<Bucket<K, V>>>,
     len: usize,
 }
@@ -39,7 +39,7 @@ numbered!(DomainId PoolId SdsId DeviceId SdcId VolumeId VtreeId);
 
 impl TableKey for PgId {
     fn number(self) -> u64 {
-        // Pools begin at places of their own, or the small ones would all be in the first buckets.
+        // Offset each pool, or the PGs of small pools would all land in the first buckets.
         u64::from(self.pool.get()).wrapping_mul(389).wrapping_add(self.index.get().into())
     }
 }
@@ -71,12 +71,12 @@ impl<K: TableKey, V: Clone> Table<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// How many rows.
+    /// Returns the number of rows.
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is none.
+    /// Returns whether the table has no rows.
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -108,7 +108,7 @@ impl<K: TableKey, V: Clone> Table<K, V> {
         self.len -= 1;
     }
 
-    /// Whether both are one version. Two that are not may still have the same rows.
+    /// Returns whether both tables share the same storage. Tables that do not may still be equal.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.buckets, &other.buckets)
     }
@@ -157,7 +157,7 @@ fn place(key: impl TableKey) -> usize {
     (key.number() % BUCKETS as u64) as usize
 }
 
-/// As of the maps of the standard library: panics when the key has no row.
+/// Panics if the key is missing, like the standard library's maps.
 impl<K: TableKey, V: Clone> std::ops::Index<&K> for Table<K, V> {
     type Output = V;
 
@@ -190,7 +190,7 @@ mod tests {
         table.iter().map(|(key, value)| (key.get(), *value)).collect()
     }
 
-    /// Against the plain table: each version keeps what it had, and what changed between any two is found.
+    /// Compares with a `BTreeMap` model: versions are independent, and their differences are found.
     #[test]
     fn versions_are_as_if_each_were_a_copy() {
         let seed = std::env::var("PFLEX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());

@@ -15,18 +15,18 @@ use tonic::Status;
 use super::ClusterMap;
 use crate::{mdm::MdmClient, shutdown::Shutdown};
 
-/// Servers say something each second; one that is silent longer is stuck, and another is asked.
+/// Stream idle timeout. MDMs send a message every second, so a silent one is stuck and the next is tried.
 const SILENCE: Duration = Duration::from_secs(3);
-/// For the first word of a member, when all others have not been tried yet: one behind a broken link costs no more than this.
-/// Each member in a row that says nothing doubles it, so that one that is merely slow is waited for in the end.
+/// Initial timeout for opening a stream, short so that an unreachable member costs little. It doubles with each
+/// consecutive timeout, so a slow member eventually succeeds.
 const FIRST_WORD: Duration = Duration::from_millis(500);
-/// Between two members that cannot serve.
+/// Minimum delay before trying the next member.
 const PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// Between two searches for host names that are not cached yet.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The map as it changes; none before the first one arrived.
+/// Receives each new map; holds `None` until the first arrives.
 pub type Watcher = watch::Receiver<Option<Arc<ClusterMap>>>;
 
 /// Why one member's stream ended.
@@ -51,12 +51,12 @@ enum StreamError {
 }
 
 impl StreamError {
-    /// Whether the map that is known cannot be continued.
+    /// Returns whether the current map cannot be updated incrementally.
     fn needs_full_map(&self) -> bool {
         match self {
-            // What came between is gone there; elsewhere it may not be, but a full map is never wrong.
+            // This member has compacted the missing updates. Another may have them, but a full map is always correct.
             Self::Status(status) if status::reason(status) == Some(Reason::Compacted) => true,
-            // What is missing cannot be told from what is known.
+            // There is no telling which updates are missing.
             Self::Malformed(_) | Self::Disorder { .. } => true,
             Self::Status(_)
             | Self::Silent(_)
@@ -72,7 +72,7 @@ impl StreamError {
             Self::Status(status) => status::retry_after_ms(status).map_or(Duration::ZERO, Duration::from_millis),
             _ => Duration::ZERO,
         };
-        // Thousands of watchers that lost one member do not come to the next all at once.
+        // Jitter avoids a thundering herd on the next member.
         asked.max(PAUSE).min(LONGEST_PAUSE).mul_f64(rand::rng().random_range(0.5..1.5))
     }
 }
@@ -80,18 +80,19 @@ impl StreamError {
 /// How a stream begins.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Begin {
-    /// With the changes since the map that is known; with a full map if none is.
+    /// Resume from the current map's revision, or fetch a full map if there is none.
     WhereItWas,
-    /// With a full map. This holds until one has arrived, however many dead members are tried in between.
+    /// Fetch a full map. Stays in effect across failed members until one arrives.
     Anew,
 }
 
-/// Watches until `shutdown`, from one member after the other (S18: never from one that is behind what was seen).
+/// Watches the map until `shutdown`, failing over between members. A member that is behind the map already seen is
+/// rejected (S18).
 pub fn watch(client: MdmClient, kind: ComponentKind, id: u32, shutdown: Shutdown) -> Watcher {
     watch_from(None, client, kind, id, shutdown)
 }
 
-/// The same with a map to begin with, as of revision 0: it stands until a member gives a full one.
+/// Like [`watch()`], starting from a cached map at revision 0, which is used until a member sends a full map.
 pub fn watch_from(
     known: Option<ClusterMap>,
     client: MdmClient,
@@ -190,7 +191,7 @@ impl Stream<'_> {
         match event {
             Some(Event::Full(full)) => {
                 let map = ClusterMap::from_full(full)?;
-                // S19: what a restore has undone never comes back, not even for a process that has no map yet.
+                // S19: never accept a map from before a restore, even if this process has no map yet.
                 let ours = self.mdms.generation();
                 if map.generation < ours {
                     return Err(StreamError::OlderGeneration { theirs: map.generation, ours });
@@ -207,7 +208,7 @@ impl Stream<'_> {
                 self.sender.send_replace(Some(Arc::new(map)));
             }
             Some(Event::Progress(progress)) => {
-                // A server names members that parsed once; one that does not is left out.
+                // The MDM has validated these addresses; skip any that still fails to parse.
                 let members = progress.mdms.iter().filter_map(|mdm| mdm.parse().ok()).collect();
                 self.mdms.learn_members(progress.mdms_as_of, members).await;
             }
@@ -216,7 +217,7 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Makes one new map of all updates of a message, so that thousands of changes at once are not as many maps.
+    /// Applies all updates of a message as one new map version, to avoid a version per change.
     fn apply(&self, updates: Vec<MapUpdate>) -> Result<(), StreamError> {
         if updates.is_empty() {
             return Ok(());
@@ -228,7 +229,7 @@ impl Stream<'_> {
     }
 }
 
-/// The map after these updates, or nothing of them.
+/// Returns the map with all updates applied, or an error if any fails.
 fn applied(known: &ClusterMap, updates: Vec<MapUpdate>) -> Result<ClusterMap, StreamError> {
     let mut map = known.clone();
     for update in updates {

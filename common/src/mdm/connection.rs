@@ -1,4 +1,4 @@
-//! What every call to an MDM says of its caller.
+//! The caller metadata attached to every MDM request.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,20 +17,19 @@ use tonic::{
 use super::secrets::SecretGuard;
 use crate::telemetry::rpc::Calling;
 
-/// A channel that names the client's cluster in every call, and is measured.
+/// An instrumented channel that adds the client's cluster id to every call.
 pub type Connection = InterceptedService<Calling<SecretGuard>, NameCluster>;
 
-/// Adds the metadata by which a server refuses clients of another cluster, of a newer generation of it (S19), or who have
-/// followed it further than the server has ever been (S18), and tells it how long the answer is waited for: what nobody waits
-/// for any more is not proposed.
+/// Adds the metadata that lets an MDM reject clients of another cluster, a newer generation (S19) or a later history
+/// point (S18). Also sets the request timeout, so that the MDM does not propose expired requests.
 #[derive(Clone, Debug)]
 pub struct NameCluster {
     pub(super) cluster: Option<ClusterId>,
     pub(super) generation: ClusterGeneration,
     pub(super) timeout: Option<Duration>,
-    /// How far the client has followed the cluster, and its name.
+    /// The newest history point that the client has seen, and the client's name.
     pub(super) followed: Option<(Followed, Arc<str>)>,
-    /// Who calls: a login's token, or a key.
+    /// The caller's credential: a login token or an API key.
     pub(super) token: Option<MetadataValue<Ascii>>,
 }
 
@@ -52,7 +51,7 @@ impl Interceptor for NameCluster {
         if let Some((followed, name)) = &self.followed {
             let value = MetadataValue::try_from(followed.to_string()).expect("numbers and dots are ASCII");
             request.metadata_mut().insert(status::FOLLOWED, value);
-            // Only for people; one that is not ASCII is left out.
+            // The name is only diagnostic, so an invalid header value is omitted.
             if let Ok(name) = MetadataValue::try_from(&**name) {
                 request.metadata_mut().insert(status::CALLER, name);
             }

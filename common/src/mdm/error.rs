@@ -1,4 +1,4 @@
-//! What a caller of the MDM can be told.
+//! Errors of MDM calls.
 
 use std::{error::Error as _, time::Duration};
 
@@ -13,20 +13,20 @@ pub enum MdmError {
     /// No member answered as leader in time, possibly for a [certificate problem](Self::certificate_problem). Nothing was executed.
     #[error("{}", no_leader(members, *waited, last.as_deref()))]
     NoLeader {
-        /// Who was asked.
+        /// The members that were tried.
         members: String,
-        /// For how long.
+        /// The time spent trying.
         waited: Duration,
-        /// What the last one asked said.
+        /// The error of the last attempt.
         #[source]
         last: Option<Box<Status>>,
     },
     /// The call was sent, and no answer came: it may have been, or still be, executed.
     #[error("no answer after {waited:.1?}; the request may or may not have been carried out")]
     Unknown {
-        /// For how long.
+        /// The time spent trying.
         waited: Duration,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         #[source]
         last: Box<Status>,
     },

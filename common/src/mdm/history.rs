@@ -1,9 +1,9 @@
-//! How far a component has followed its cluster, in memory and in its file `followed` (S18).
+//! Detects MDM rollback by tracking the newest history point that this component has seen, in memory and in the file
+//! `followed` (S18).
 //!
-//! MDMs that were given files of before do not know it. Each call names the newest point that was followed, so they refuse it,
-//! and this component waits for the right ones; what it holds stays as it is. The file is written when the point moves, at once
-//! after a quiet moment, else after [`PAUSE`]: what was followed in between is lost with the machine's power, and then a
-//! rollback of the MDMs to within that time is not noticed here.
+//! Every call carries that point. MDMs restarted from older files do not know it and refuse the call, so the component
+//! keeps its state and waits for up-to-date MDMs. The file is written when the point advances, at most once per
+//! [`PAUSE`]. A power loss can lose that last interval, and a rollback to within it then goes undetected here.
 //!
 //! The file is a line, `1 CLUSTER GENERATION.REVISION.MARK`; the first number is its version.
 
@@ -25,13 +25,13 @@ use crate::{durable, net::Endpoint};
 
 /// The version this code writes, and the only one there is.
 const VERSION: &str = "1";
-/// Between two writes of the file: a busy cluster has a new revision at every moment.
+/// Minimum interval between file writes; a busy cluster changes revision constantly.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// See the module.
+/// The newest history point seen, and the file that persists it.
 #[derive(Debug)]
 pub(super) struct History {
-    /// None: nothing is kept, as for a command.
+    /// `None` disables tracking, as for CLI commands.
     path: Option<PathBuf>,
     state: Mutex<State>,
     moved: Notify,
@@ -41,12 +41,12 @@ pub(super) struct History {
 struct State {
     cluster: Option<ClusterId>,
     newest: Option<Followed>,
-    /// What an older MDM answered last; said once.
+    /// The last refusal from a rolled-back MDM, kept to avoid logging it twice.
     refusal: String,
 }
 
 impl History {
-    /// With what the file has; one that cannot be read is said, and counts as none.
+    /// Loads the stored point. An unreadable file is logged and treated as absent.
     pub(super) fn open(path: Option<PathBuf>) -> Self {
         let stored = path.as_deref().and_then(|path| match load(path) {
             Ok(stored) => stored,
@@ -59,7 +59,7 @@ impl History {
         Self { path, state: Mutex::new(State { cluster, newest, refusal: String::new() }), moved: Notify::new() }
     }
 
-    /// The cluster is known; what was followed of another one says nothing of it.
+    /// Sets the cluster id, discarding a point that belongs to another cluster.
     pub(super) fn belongs_to(&self, cluster: ClusterId) {
         let mut state = self.state();
         if state.cluster.replace(cluster).is_some_and(|before| before != cluster) {
@@ -67,15 +67,15 @@ impl History {
         }
     }
 
-    /// The newest point that was followed.
+    /// Returns the newest point seen.
     pub(super) fn newest(&self) -> Option<Followed> {
         self.state().newest
     }
 
-    /// An earlier point than the newest is that of a member that lags, and changes nothing.
+    /// Advances the point. An older one comes from a lagging member and is ignored.
     pub(super) fn advance(&self, to: Followed) {
         let mut state = self.state();
-        // Commands ask whoever there is, also for a way out.
+        // CLI commands track nothing: they must reach any MDM, including to recover from a rollback.
         if self.path.is_some() && state.newest.is_none_or(|newest| to.is_after(&newest)) {
             state.newest = Some(to);
             drop(state);
@@ -83,7 +83,7 @@ impl History {
         }
     }
 
-    /// Says it when an MDM refuses this component because it is older.
+    /// Logs a refusal by an MDM whose history is older than this component's.
     pub(super) fn refused(&self, endpoint: &Endpoint, error: &Status) {
         if status::reason(error) != Some(Reason::OlderHistory) {
             return;
@@ -108,7 +108,7 @@ impl History {
             if let Some((cluster, followed)) = stored {
                 let (path, line) = (path.clone(), format!("{VERSION} {cluster} {followed}\n"));
                 let written = tokio::task::spawn_blocking(move || durable::replace(&path, line.as_bytes())).await;
-                // The next point tries again.
+                // The write is retried when the point next advances.
                 if let Ok(Err(error)) = written {
                     tracing::warn!("cannot keep how far the cluster was followed: {error}: {}", error.io());
                 }

@@ -24,7 +24,7 @@ impl Session {
         self.client
     }
 
-    /// A fresh request, unanswered until [`Self::answered`].
+    /// Allocates a request id, which is outstanding until [`Self::answered`].
     pub(super) fn begin(&mut self) -> RequestId {
         let sequence = self.next;
         self.next = sequence.next();
@@ -33,7 +33,7 @@ impl Session {
         RequestId { client_id: self.client.0, sequence: sequence.0, low_water: low_water.0 }
     }
 
-    /// The request needs no retry any more.
+    /// Marks the request as complete, so that the low-water mark can pass it.
     pub(super) fn answered(&mut self, request: RequestId) {
         if request.client_id == self.client.0 {
             self.unanswered.remove(&ClientSequence(request.sequence));

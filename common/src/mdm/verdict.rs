@@ -1,18 +1,18 @@
-//! Whether a call that failed may be asked elsewhere, again, or not at all.
+//! Classifies failed calls to decide whether and where to retry.
 
 use std::time::Duration;
 
 use pflex_proto::status::{self, Reason};
 use tonic::{Code, Status};
 
-/// No server of ours asks for more; a longer pause would look like an outage.
+/// Cap on a server's retry-after delay. No MDM requests more, and a longer one would look like an outage.
 const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// What an attempt's failure means for the call.
 pub(super) enum Verdict {
-    /// Definite: hand it to the caller.
+    /// A definite error: return it to the caller.
     Final,
-    /// Not executed: ask elsewhere.
+    /// Not executed: try another member.
     NotExecuted,
     /// Not executed, and the server asks for a pause.
     Overloaded(Duration),
@@ -20,14 +20,14 @@ pub(super) enum Verdict {
     Ambiguous,
 }
 
-/// What `error` means. `pause` is for a server that asks for one without saying how long.
+/// Classifies `error`. `pause` is the delay used when an overloaded server specifies none.
 pub(super) fn judge(error: &Status, pause: Duration) -> Verdict {
     match status::reason(error) {
         Some(Reason::Overloaded) => {
             let asked = status::retry_after_ms(error).map_or(pause, Duration::from_millis);
             Verdict::Overloaded(asked.min(LONGEST_RETRY_AFTER))
         }
-        // A member of before a restore may still run beside those of after it.
+        // A member from before a restore may still be running alongside the restored ones.
         Some(
             Reason::NotLeader
             | Reason::Removed
@@ -37,7 +37,7 @@ pub(super) fn judge(error: &Status, pause: Duration) -> Verdict {
         ) => Verdict::NotExecuted,
         Some(Reason::UnknownOutcome | Reason::NoQuorum) => Verdict::Ambiguous,
         Some(_) => Verdict::Final,
-        // Made by tonic, not by a server of ours. A refused connect was certainly not executed, all else may have been.
+        // The status comes from tonic, not an MDM. Only a refused connection proves that the call was not executed.
         None => match error.code() {
             Code::Unavailable | Code::Unknown | Code::Internal if refused(error) => Verdict::NotExecuted,
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal => {

@@ -1,18 +1,18 @@
-//! Where a process listens and where others find it are two addresses: it may listen on all of its host (0.0.0.0, [::]), and
-//! nobody is found there. Pure.
+//! Derives a process's listen and advertised addresses. They can differ, since a wildcard can be bound but not
+//! advertised. Pure.
 
 use super::Endpoint;
 
 /// A port of a process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Port {
-    /// Where it listens.
+    /// The listen address.
     pub listen: Endpoint,
-    /// What others are told; never a wildcard.
+    /// The advertised address; never a wildcard.
     pub told: Endpoint,
 }
 
-/// One that listens where it is found.
+/// Uses one address both to listen and to advertise.
 impl From<Endpoint> for Port {
     fn from(endpoint: Endpoint) -> Self {
         Self { listen: endpoint.clone(), told: endpoint }
@@ -22,14 +22,14 @@ impl From<Endpoint> for Port {
 /// A port as it is configured.
 #[derive(Clone, Debug)]
 pub struct Written {
-    /// What others are told.
+    /// The advertised address.
     pub told: Endpoint,
-    /// Where it listens, if not there.
+    /// The listen address, if different.
     pub listen: Option<Endpoint>,
 }
 
-/// The ports of one process. One that is told as a wildcard is found at the host of another port, for it listens there too; if all
-/// are, on the host itself, and the MDMs refuse that when they are elsewhere.
+/// Resolves the ports of one process. A wildcard is advertised with the host of another port. If all are wildcards,
+/// loopback is advertised, which remote MDMs reject.
 pub fn ports<const N: usize>(written: [Written; N]) -> [Port; N] {
     let known = || written.iter().map(|port| &port.told).filter(|told| !told.is_wildcard());
     let host = known().find(|told| !told.is_local()).or_else(|| known().next()).map(|told| told.host().to_owned());

@@ -1,7 +1,7 @@
-//! Connections of the data plane: plain inside a host, with TLS between hosts whose processes have an [`identity`].
+//! Data-plane connections: plaintext within a host, TLS between hosts whose processes have an [`identity`].
 //!
-//! A storage server reads the greeting on one thread and serves the connection on another, which has a reactor of its own. So a
-//! connection can change its reactor: see [`Leaving`].
+//! An SDS reads the handshake on one thread and serves the connection on another, which has its own reactor.
+//! [`Leaving`] moves a connection between reactors.
 
 use std::{
     io,
@@ -36,40 +36,41 @@ use super::{
 };
 use crate::certificate::Member;
 
-/// What is spoken, so that a data port is not taken for one of gRPC.
+/// ALPN protocol name, which distinguishes a data port from a gRPC port.
 const PROTOCOL: &[u8] = b"pflex-data";
-/// For the TLS handshake.
+/// TLS handshake timeout.
 const HANDSHAKE: Duration = Duration::from_secs(2);
-/// Bytes that may be encrypted ahead of the socket: a chunk with its frame. More would be memory, less would be more calls.
+/// TLS send buffer limit: one chunk plus framing. More wastes memory; less costs extra system calls.
 const AHEAD: usize = (1 << 20) + (64 << 10);
 
-/// Bytes that are read from the socket at once: rustls itself asks for 4 KiB at a time, which costs 256 calls for a chunk.
+/// Socket read buffer size. Unbuffered, rustls reads 4 KiB at a time, which is 256 system calls per chunk.
 const READ_AT_ONCE: usize = 128 << 10;
 
 /// One end of a connection.
 pub type DataStream = Either<Plain<TcpStream>, Encrypted>;
 /// A connection with TLS.
 pub type Encrypted = Box<TlsStream<Socket>>;
-/// What is under it.
+/// The buffered socket beneath TLS.
 pub type Socket = BufReader<MaybeSocket>;
-/// Nothing while it changes its reactor.
+/// A socket, or an empty placeholder while the connection moves between reactors.
 pub type MaybeSocket = Either<TcpStream, Empty>;
-/// What comes in.
+/// The read half of a connection.
 pub type DataReader = Either<Plain<OwnedReadHalf>, ReadHalf<Encrypted>>;
-/// What goes out.
+/// The write half of a connection.
 pub type DataWriter = Either<OwnedWriteHalf, WriteHalf<Encrypted>>;
 
 /// Whether blocks are encrypted on their way between hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum DataPlane {
-    /// If the process has a certificate of the cluster's own authority: builds that do not know how to encrypt data have none.
+    /// TLS if the process has a certificate from the built-in CA, which builds without data-plane TLS never have.
     #[default]
     Auto,
-    /// Also with certificates that somebody brought.
+    /// TLS, with externally issued certificates too.
     Tls,
-    /// As [`Tls`](Self::Tls), but in plain text with a code for each record: see [`integrity`]. Who does not know that gets TLS.
+    /// Like [`Tls`](Self::Tls), but authenticated without encryption: see [`integrity`]. Peers without that suite get
+    /// full TLS.
     Integrity,
-    /// Never. Each request is signed all the same.
+    /// No TLS. Each request is still signed.
     Plain,
 }
 
@@ -89,9 +90,9 @@ impl FromStr for DataPlane {
 
 static CHOSEN: OnceLock<DataPlane> = OnceLock::new();
 
-/// Says it for this process, before it opens its ports.
+/// Sets the process-wide data-plane mode. Call before opening any port.
 pub fn choose(plane: DataPlane) {
-    // A second choice would change nothing for connections that are there: a process has one.
+    // Only the first call counts: a later one could not affect existing connections.
     let _ = CHOSEN.set(plane);
 }
 
@@ -99,7 +100,7 @@ fn chosen() -> DataPlane {
     CHOSEN.get().copied().unwrap_or_default()
 }
 
-/// Whether this process speaks TLS to other hosts, and takes nothing else from them.
+/// Returns whether data connections to and from other hosts should use TLS.
 pub(super) fn is_secured() -> bool {
     match chosen() {
         DataPlane::Auto => identity::own().is_some(),
@@ -108,10 +109,10 @@ pub(super) fn is_secured() -> bool {
     }
 }
 
-/// The cipher suites for data, the best first: the client's order counts.
+/// Returns the data-plane cipher suites in order of preference; the client's order decides.
 fn provider(plane: DataPlane) -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
-    // Of two that nobody can break the faster one.
+    // AES-128 comes first: it is secure enough, and faster than AES-256.
     provider.cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
     if matches!(plane, DataPlane::Integrity | DataPlane::Plain) {
         provider.cipher_suites.insert(0, integrity::suite());
@@ -122,7 +123,7 @@ fn provider(plane: DataPlane) -> Arc<CryptoProvider> {
 /// Connects to the data port of a storage server.
 ///
 /// # Errors
-/// [`ConnectError`], also when it takes longer than a few seconds, or another one is there.
+/// [`ConnectError`], including on timeout or if the certificate names a different server.
 pub async fn dial_data(address: &Endpoint, server: SdsId) -> Result<DataStream, ConnectError> {
     let stream = connect_data(address).await?;
     let is_secured = is_secured() && super::peer::needs_tls(address);
@@ -137,17 +138,17 @@ pub async fn dial_data(address: &Endpoint, server: SdsId) -> Result<DataStream, 
     Ok(encrypted(secured.into()))
 }
 
-/// Takes a connection that came in on a data port, and makes the handshake if it begins one.
+/// Accepts a connection on a data port, performing the TLS handshake if the client starts one.
 ///
 /// # Errors
-/// The socket's; when the other end shows no certificate of the cluster; when it speaks plain text, is not
-/// [this process's own user](super::Peer::is_our_own), and data is encrypted between hosts.
+/// On a socket error; if a TLS client presents no cluster certificate; or if TLS is required and a plaintext client is
+/// not [a trusted local user](super::Peer::is_our_own).
 pub async fn accept_data(stream: TcpStream) -> io::Result<DataStream> {
     tune_data(&stream)?;
     let Some(mut config) = identity::server_config(provider(chosen())) else { return Ok(plain(stream)) };
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 {
-        // Somebody looked whether this port is open.
+        // A port probe: the client closed without sending anything.
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     if first[0] != TLS_HANDSHAKE {
@@ -179,7 +180,7 @@ fn encrypted(mut stream: TlsStream<Socket>) -> DataStream {
     Either::Right(Box::new(stream))
 }
 
-/// From where a connection comes, unless it is gone.
+/// Returns the peer's IP address, or `None` if the socket is disconnected.
 pub fn peer_of(stream: &DataStream) -> Option<IpAddr> {
     let stream = match stream {
         Either::Left(stream) => stream.get_ref(),
@@ -191,7 +192,7 @@ pub fn peer_of(stream: &DataStream) -> Option<IpAddr> {
     stream.peer_addr().ok().map(|address| address.ip())
 }
 
-/// Whom the certificate names that the other end has shown; none: it has shown none, or one that somebody brought.
+/// Returns the identity in the peer's certificate; `None` if it presented none or an externally issued one.
 pub fn certified(stream: &DataStream) -> Option<Member> {
     match stream {
         Either::Left(_) => None,
@@ -199,7 +200,7 @@ pub fn certified(stream: &DataStream) -> Option<Member> {
     }
 }
 
-/// Both directions, each with an owner of its own.
+/// Splits a connection into owned read and write halves.
 pub fn split(stream: DataStream) -> (DataReader, DataWriter) {
     match stream {
         Either::Left(stream) => {
@@ -213,7 +214,7 @@ pub fn split(stream: DataStream) -> (DataReader, DataWriter) {
     }
 }
 
-/// A connection that has left the reactor it began on, and has not joined another one.
+/// A connection in transit between reactors, registered with neither.
 #[derive(Debug)]
 pub struct Leaving {
     socket: std::net::TcpStream,
@@ -221,7 +222,7 @@ pub struct Leaving {
 }
 
 impl Leaving {
-    /// Takes a connection off the reactor of this thread.
+    /// Deregisters a connection from this thread's reactor.
     ///
     /// # Errors
     /// The socket's.
@@ -235,7 +236,7 @@ impl Leaving {
         }
     }
 
-    /// On the reactor of this thread.
+    /// Registers the connection with this thread's reactor.
     ///
     /// # Errors
     /// The socket's.
@@ -247,14 +248,14 @@ impl Leaving {
     }
 }
 
-/// One that is plain, and on no reactor yet.
+/// Wraps a plaintext socket that is not registered with a reactor.
 impl From<std::net::TcpStream> for Leaving {
     fn from(socket: std::net::TcpStream) -> Self {
         Self { socket, tls: None }
     }
 }
 
-/// What was read from the socket and not decrypted yet stays with the connection.
+/// Returns the socket slot beneath the read buffer, so swapping it preserves buffered ciphertext.
 fn socket_of(stream: &mut Encrypted) -> &mut MaybeSocket {
     match &mut **stream {
         TlsStream::Client(stream) => stream.get_mut().0.get_mut(),

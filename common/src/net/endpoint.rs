@@ -84,7 +84,7 @@ pub struct ConnectError {
 }
 
 impl ConnectError {
-    /// The peer's kernel answered that nobody listens there: half of a proof of death (S8).
+    /// Returns whether the connection was refused, which is half of a proof of death (S8).
     pub fn refused(&self) -> bool {
         self.source.kind() == io::ErrorKind::ConnectionRefused
     }
@@ -106,8 +106,8 @@ impl Endpoint {
         &self.host
     }
 
-    /// Whether only processes on its own host reach a server there: at a loopback address, or at none (0.0.0.0 is where
-    /// one listens, not where one is found). Other names are not looked up: they may mean something else elsewhere.
+    /// Returns whether the address is reachable only from its own host: loopback, a wildcard, or a well-known name for
+    /// localhost. Other names are not resolved, since they may resolve differently on other hosts.
     pub fn is_local(&self) -> bool {
         let host = self.host.trim_start_matches('[').trim_end_matches(']').trim_end_matches('.');
         match host.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
@@ -116,13 +116,13 @@ impl Endpoint {
         }
     }
 
-    /// Where a program on the same host finds it: a wildcard there means the host itself.
+    /// Returns the address for a local client: a wildcard becomes 127.0.0.1.
     #[must_use]
     pub fn on_this_host(&self) -> Self {
         if self.is_wildcard() { Self::new("127.0.0.1", self.port()) } else { self.clone() }
     }
 
-    /// Whether it is every address of a host (0.0.0.0, [::]): where one listens, and nobody is found.
+    /// Returns whether the host is a wildcard (`0.0.0.0` or `[::]`), which can be bound but not advertised.
     pub fn is_wildcard(&self) -> bool {
         let host = self.host.trim_start_matches('[').trim_end_matches(']');
         host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
@@ -169,7 +169,7 @@ impl Endpoint {
         self.channel_to(Expected::ANYONE)
     }
 
-    /// As [`Endpoint::channel`], to nobody but whom the caller expects there.
+    /// Like [`Endpoint::channel`], but the server's certificate must match `expected`.
     ///
     /// # Panics
     /// Never: what parsed as an endpoint is a valid authority.
@@ -186,7 +186,7 @@ impl Endpoint {
         identity::connect_lazy(&endpoint, self, expected)
     }
 
-    /// What tonic calls an endpoint. Only [`identity::connect_lazy`] knows whether TLS is needed there.
+    /// Converts to a tonic endpoint. [`identity::connect_lazy`] decides whether to use TLS.
     ///
     /// # Errors
     /// When a gRPC request cannot name the address.
@@ -195,14 +195,13 @@ impl Endpoint {
     }
 }
 
-/// Probes of an idle data-plane connection start after this and follow each other by it.
+/// TCP keepalive idle time and probe interval of data-plane connections.
 const DATA_KEEPALIVE: Duration = Duration::from_secs(2);
-/// Bytes that the peer's machine has not confirmed for so long: it is gone. A frozen process does not count, its kernel
-/// still confirms.
+/// `TCP_USER_TIMEOUT`: detects a dead host. A frozen process does not trigger it, because its kernel still acknowledges
+/// data.
 const DATA_UNCONFIRMED: Duration = Duration::from_secs(6);
 
-/// Sets what every data-plane connection needs, on both ends: no delay, and an end when the peer's machine vanished
-/// without a word.
+/// Sets the data-plane socket options, on either end: `TCP_NODELAY`, and timeouts that detect a vanished host.
 ///
 /// # Errors
 /// The socket's.

@@ -1,11 +1,11 @@
-//! Connections that a listener takes: not more than it may have, and none that says nothing.
+//! Accepts connections, enforcing a connection limit and a handshake timeout.
 //!
-//! A connection beyond the limit evicts an unauthenticated one ([`Slots`]). If there is none it is closed at once, so that the
-//! client asks another member instead of waiting in the kernel's queue. One that does not greet in time (HTTP/2's preface and
-//! settings) is ended: until then no ping of the server can find out whether anybody is there.
+//! A connection beyond the limit evicts an unauthenticated one ([`Slots`]). If there is none it is closed at once, so
+//! that the client tries another member instead of waiting in the accept queue. A connection that does not send the
+//! HTTP/2 preface and settings in time is closed, because keepalive pings cannot detect a dead peer before then.
 //!
-//! A listener may also show [`Pages`] to whoever speaks HTTP/1: the first three bytes tell. So does the first one whether it is TLS,
-//! which every port takes once the process has assumed an [`identity`].
+//! The first byte identifies TLS, which every port accepts once the process has an [`identity`]. The first three bytes
+//! identify HTTP/1 clients, to which a listener may serve [`Pages`].
 
 use std::{
     io,
@@ -35,28 +35,28 @@ use crate::telemetry::pages::Pages;
 
 /// The first byte of a TLS connection: a record of the handshake.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
-/// How HTTP/2's connection preface begins, and no request of HTTP/1.
+/// Start of the HTTP/2 connection preface; no HTTP/1 request begins this way.
 const HTTP2: &[u8] = b"PRI";
 /// Bytes of HTTP/2's connection preface with the empty settings frame that must follow it.
 const GREETING_BYTES: usize = 24 + 9;
-/// For a client on the other side of the world, over a bad line.
+/// Default handshake timeout, long enough for a distant client on a poor link.
 const GREETING_TIME: Duration = Duration::from_secs(5);
-/// After the system refused a connection, out of file descriptors most likely.
+/// Back-off after a failed `accept`, most likely for lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A flood is one line, not one line a connection.
+/// Minimum interval between connection-limit warnings.
 const SAY_EVERY: Duration = Duration::from_secs(10);
 
-/// What a listener takes.
+/// The limits of a listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ConnectionLimits {
-    /// Connections at a time.
+    /// Maximum number of concurrent connections.
     pub connections: usize,
-    /// For the first bytes of each.
+    /// Timeout for a connection's first bytes.
     pub greeting: Duration,
 }
 
 impl ConnectionLimits {
-    /// So many connections, with the usual time to greet.
+    /// Returns limits for `connections` connections, with the default handshake timeout.
     pub const fn of(connections: usize) -> Self {
         Self { connections, greeting: GREETING_TIME }
     }
@@ -76,7 +76,7 @@ pub struct Incoming {
     refused: Option<Refused>,
     /// Set for a web server.
     https: Option<Https>,
-    /// Connections that have not said yet what they speak, and those that are shown a page. Each holds its place.
+    /// Connections awaiting protocol detection or being served a page. Each holds a slot.
     undecided: JoinSet<Option<Guarded>>,
 }
 
@@ -98,7 +98,7 @@ impl std::fmt::Debug for IsSecured {
     }
 }
 
-/// Who is to hear of handshakes that failed.
+/// Callback for failed TLS handshakes.
 #[derive(Clone)]
 struct Refused(Arc<Tell>);
 
@@ -128,7 +128,7 @@ impl Incoming {
         }
     }
 
-    /// Takes only processes of the cluster, if those can be told: on other hosts they are, once TLS is required.
+    /// Accepts only cluster processes. Enforced once TLS is required, since remote peers cannot be identified before.
     #[must_use]
     pub fn of_the_cluster_only(self) -> Self {
         Self { cluster_only: true, ..self }
@@ -140,14 +140,14 @@ impl Incoming {
         Self { is_secured: Some(IsSecured(Box::new(is_secured))), ..self }
     }
 
-    /// Tells `refused` whose handshakes failed. Who speaks in plain text where TLS is required is let through as
-    /// [in the open](Peer::is_in_the_open), so that the server can say why it answers nothing.
+    /// Reports failed handshakes to `refused`. Plaintext peers are then admitted even when TLS is required,
+    /// [flagged](Peer::is_in_the_open) so that the server can explain its refusal.
     #[must_use]
     pub fn telling(self, refused: impl Fn(&Peer, &str) + Send + Sync + 'static) -> Self {
         Self { refused: Some(Refused(Arc::new(refused))), ..self }
     }
 
-    /// Shows `pages` to whoever does not speak HTTP/2.
+    /// Serves `pages` to clients that do not use HTTP/2.
     #[must_use]
     pub fn with_pages(self, pages: Pages) -> Self {
         Self { pages: Some(pages), ..self }
@@ -251,7 +251,8 @@ async fn unless(evicted: impl Future<Output = ()>, decided: impl Future<Output =
     }
 }
 
-/// Returns a connection that is for the server, as if nothing had been read of it. Any other one is answered here, or closed.
+/// Detects the protocol and returns a connection meant for the server, with no bytes consumed. Other connections are
+/// served here or closed.
 async fn decide(
     guarded: Guarded,
     acceptor: Option<TlsAcceptor>,
@@ -278,7 +279,7 @@ async fn decide(
     }
 }
 
-/// Returns a connection that speaks HTTP/2; any other one is shown a page.
+/// Returns an HTTP/2 connection; serves a page on any other.
 async fn shown(mut guarded: Guarded, pages: Pages) -> Option<Guarded> {
     let mut begun = Vec::with_capacity(GREETING_BYTES);
     while HTTP2.starts_with(&begun) && begun.len() < HTTP2.len() {
@@ -298,28 +299,28 @@ async fn shown(mut guarded: Guarded, pages: Pages) -> Option<Guarded> {
     None
 }
 
-/// A connection that holds its place.
+/// An accepted connection, which holds a listener slot.
 #[derive(Debug)]
 pub struct Guarded {
     stream: Stream,
-    /// For how long it may be in plain text; none: for as long as it likes, or it has TLS.
+    /// Closes a remote plaintext connection once TLS is required; `None` if exempt or already TLS.
     term: Option<Term>,
     peer: Peer,
-    /// Until when how many bytes are missing; none once they have come.
+    /// Deadline and remaining byte count of the HTTP/2 preface; `None` once it has arrived.
     greeting: Option<(Pin<Box<Sleep>>, usize)>,
-    /// Read already, and not yet by whom it is for.
+    /// Bytes read during protocol detection, to be replayed to the server.
     unread: Vec<u8>,
     slot: Slot,
 }
 
-/// With TLS or without.
+/// A plaintext or TLS stream.
 #[derive(Debug)]
 enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// Runs the same code on either.
+/// Evaluates `$code` on either variant of a stream.
 macro_rules! either {
     ($stream:expr, $inner:ident => $code:expr) => {
         match $stream {
@@ -330,12 +331,12 @@ macro_rules! either {
 }
 
 impl Guarded {
-    /// Who is at the other end.
+    /// Returns the connection's peer.
     pub const fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Whether it speaks TLS.
+    /// Returns whether the connection uses TLS.
     pub const fn is_encrypted(&self) -> bool {
         matches!(self.stream, Stream::Tls(_))
     }
@@ -367,7 +368,7 @@ impl Guarded {
             // Even without loopback trust, so that local health probes work. Such a peer is then not authenticated.
             if identity::is_required() && !self.peer.is_local_owner() {
                 if refused.is_some() {
-                    // It lasts until it has heard that.
+                    // Keep the connection open so that the client receives the refusal.
                     let (stream, peer) = (Stream::Plain(stream), self.peer.in_the_open());
                     return Some(Self { stream, term: None, peer, ..self });
                 }

@@ -1,12 +1,12 @@
-//! TLS between processes: who this one is, and whom it trusts. In force at every gRPC port and connection of the process, because
-//! all are opened in this module's parent, and each one looks here when it begins.
+//! The process-wide TLS identity: this process's certificate and trusted CAs. It applies to every gRPC port and
+//! connection, since the parent module opens them all and consults it for each new connection.
 //!
-//! A cluster that runs is encrypted in three steps, and at no time do two processes fail to understand one another: all learn to
-//! accept TLS, then all use it, then all require it. A process takes each step while it runs; connections in plain text that are
-//! there end with the last one ([`plain`]). Connections inside a host need no TLS: the kernel says whose they are
-//! ([`Peer`](super::Peer)), and nobody else hears them.
+//! A running cluster migrates to TLS in three steps that keep all processes compatible: all accept TLS, then all use
+//! it, then all require it. No step needs a restart; the last one closes existing plaintext connections ([`plain`]).
+//! Connections within a host need no TLS: the kernel identifies their owner ([`Peer`](super::Peer)), and they cannot be
+//! overheard.
 //!
-//! Whom a certificate lets in says [`trust`](super::trust): both can be replaced while the process runs.
+//! [`trust`](super::trust) verifies peers. The certificate and the CAs can both be replaced at run time.
 
 use std::{
     path::Path,
@@ -28,19 +28,19 @@ use crate::{
     tls::{self, TlsError},
 };
 
-/// How far a cluster is with its encryption.
+/// The stage of a TLS migration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Encryption {
-    /// Ports take TLS and plain text; connections are plain, because the others may not know TLS yet.
+    /// Ports accept TLS and plaintext; outgoing connections are plaintext, since peers may not support TLS yet.
     Accept,
-    /// Ports take both; connections to other hosts use TLS.
+    /// Ports accept both; connections to other hosts use TLS.
     Use,
-    /// Ports take nothing in plain text from other hosts.
+    /// Ports reject plaintext from other hosts.
     Require,
 }
 
 impl Encryption {
-    /// As configurations have it.
+    /// Returns the spelling used in configuration files.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Accept => "accept",
@@ -50,9 +50,9 @@ impl Encryption {
     }
 }
 
-/// As processes tell one another; none is a process without certificates.
+/// Protobuf conversions; `None` stands for a process without certificates.
 impl Encryption {
-    /// What a message says.
+    /// Converts from the protobuf value.
     pub const fn from_message(encryption: pb::Encryption) -> Option<Self> {
         match encryption {
             pb::Encryption::None => None,
@@ -62,7 +62,7 @@ impl Encryption {
         }
     }
 
-    /// For a message.
+    /// Converts to the protobuf value.
     pub const fn to_message(encryption: Option<Self>) -> pb::Encryption {
         match encryption {
             None => pb::Encryption::None,
@@ -90,7 +90,7 @@ impl FromStr for Encryption {
 struct Identity {
     encryption: Encryption,
     trust: Arc<Trust>,
-    /// None for the command line, which listens nowhere.
+    /// `None` for a process that does not listen, such as the CLI.
     acceptor: Option<TlsAcceptor>,
     /// Uses TLS inside the host, too.
     everywhere: bool,
@@ -99,7 +99,7 @@ struct Identity {
 }
 
 tokio::task_local! {
-    /// Set while this task wants to be known by its certificate.
+    /// Set while this task presents its certificate even on local connections.
     static SHOWING: ();
     /// Set while this task connects without its certificate.
     static ANONYMOUS: ();
@@ -116,18 +116,18 @@ fn take(identity: Identity) {
     plain::end_what_is_over();
 }
 
-/// From now on the process speaks plain text, as one without certificates. Connections with TLS that are there stay.
+/// Drops the TLS identity, so new connections are plaintext. Existing TLS connections stay open.
 pub fn forget() {
     *IDENTITY.write().unwrap_or_else(PoisonError::into_inner) = None;
 }
 
-/// How far this process is with its encryption; none: it has no certificates.
+/// Returns this process's TLS mode, or `None` if it has no certificates.
 pub fn encryption() -> Option<Encryption> {
     current().map(|identity| identity.encryption)
 }
 
-/// What this process shows others, and whom it trusts: the files of a directory under the names of [`crate::tls`]. The one
-/// certificate is for both ends of a connection. Called again while the process runs, it takes the next step.
+/// Installs the certificate, key and CAs in `dir` (file names as in [`crate::tls`]). The certificate serves as both
+/// client and server certificate. Call again to change the TLS mode at run time.
 ///
 /// # Errors
 /// When a file is missing or wrong.
@@ -138,16 +138,16 @@ pub fn assume(dir: &Path, encryption: Encryption) -> Result<(), TlsError> {
     Ok(())
 }
 
-/// Connects with TLS to those that the authority in `dir` has signed. Only who can read the key of one of the cluster's MDMs there
-/// shows it: that is the owner of the cluster on this host, who needs no password.
+/// Configures a client that trusts the CA in `dir`. It presents a certificate only if an MDM's key is readable there,
+/// which identifies the cluster's owner on this host, who needs no password.
 ///
 /// # Errors
-/// When the authority's file is missing or wrong.
+/// When the CA file is missing or invalid.
 pub fn trust(dir: &Path) -> Result<(), TlsError> {
     trust_for(dir, Encryption::Require)
 }
 
-/// As [`trust`], for a process that lives through the encryption of its cluster and listens nowhere itself.
+/// Like [`trust`], with an explicit mode, for a client-only process that keeps running through a TLS migration.
 ///
 /// # Errors
 /// As those of [`trust`].
@@ -164,17 +164,17 @@ pub fn trust_for(dir: &Path, encryption: Encryption) -> Result<(), TlsError> {
     Ok(())
 }
 
-/// Connects with TLS, also inside the host, to those that the authority of this fingerprint has signed: for a process that is
-/// about to join, and knows nothing else of its cluster.
+/// Trusts only the CA with this fingerprint, and uses TLS even within the host. For a process that is about to join and
+/// knows nothing else about the cluster.
 pub fn pin(authority: Fingerprint) {
     let trust = Arc::new(Trust::pinned(authority));
     take(Identity { encryption: Encryption::Require, trust, acceptor: None, everywhere: true, dir: None });
 }
 
-/// From now on the process shows and trusts what is in the files now. Connections that are there stay.
+/// Reloads the certificate, key and CAs from `dir`. Existing connections stay open.
 ///
 /// # Errors
-/// When a file is missing or wrong: then everything stays as it was.
+/// When a file is missing or invalid; the previous identity then remains in use.
 pub fn renew(dir: &Path) -> Result<(), TlsError> {
     let (key, roots) = (tls::certified_key(dir)?, tls::authority(dir)?);
     if let Some(identity) = current() {
@@ -191,12 +191,12 @@ fn acceptor_of(trust: &Arc<Trust>) -> Result<TlsAcceptor, rustls::Error> {
     Ok(TlsAcceptor::from(Arc::new(server)))
 }
 
-/// Whether this process requires TLS of other hosts, and they of it.
+/// Returns whether TLS is required between this process and other hosts.
 pub fn is_required() -> bool {
     current().is_some_and(|identity| identity.encryption == Encryption::Require)
 }
 
-/// Whom this process's certificate names; none: it has none, or one that somebody brought.
+/// Returns the identity in this process's certificate; `None` if it has none or an externally issued one.
 pub fn own() -> Option<Member> {
     current()?.trust.own()
 }
@@ -206,28 +206,27 @@ pub fn directory() -> Option<Arc<Path>> {
     current()?.dir
 }
 
-/// The authorities whose certificates this process shows beside its own. Who knows one of them believes it.
+/// Returns the fingerprints of the CAs in this process's certificate chain. A peer that trusts any of them accepts it.
 pub fn vouched_for_by() -> Vec<Fingerprint> {
     let key = current().and_then(|identity| identity.trust.shows());
     key.iter().flat_map(|key| key.cert.iter().skip(1)).map(|certificate| Fingerprint::of(certificate)).collect()
 }
 
-/// For who listens on the data plane: asks for a certificate of the cluster and takes nobody without one. Which protocols are
-/// spoken (ALPN) is up to the caller, and whether plain text is taken, too: not from other hosts if [`is_required`].
-/// None: this process has no certificate to show.
+/// Returns the data-plane server configuration, which requires a cluster client certificate; `None` if this process has
+/// no certificate. The caller sets ALPN, and must reject plaintext from other hosts if [`is_required`].
 pub fn server_config(provider: Arc<CryptoProvider>) -> Option<ServerConfig> {
     let identity = current()?;
     identity.trust.shows()?;
     identity.trust.server_config_by(provider, true).ok()
 }
 
-/// For who connects to a storage server: shows this process's certificate, and takes only one of the cluster's servers there.
-/// None: this process has no certificate, or may not use TLS yet because the others might not know it.
+/// Returns a client configuration that presents this process's certificate and accepts any SDS of the cluster; `None`
+/// if this process has no certificate or the TLS migration has not reached `Use`.
 pub fn client_config() -> Option<ClientConfig> {
     data_client()?.client_config(Expected::part(Part::Sds)).ok()
 }
 
-/// As [`client_config`], for a connection to the storage server of this number and to no other.
+/// Like [`client_config`], but accepts only the SDS with this id.
 pub fn client_config_to(sds: SdsId, provider: Arc<CryptoProvider>) -> Option<ClientConfig> {
     data_client()?.client_config_by(provider, Expected::exactly(Part::Sds, sds.get().into())).ok()
 }
@@ -241,8 +240,8 @@ pub(super) fn acceptor() -> Option<TlsAcceptor> {
     current()?.acceptor
 }
 
-/// Runs `work`, whose new channels show this process's certificate of the cluster's own authority inside the host, too: there the
-/// other end would see only which user calls, and some requests are about the certificate.
+/// Runs `work`, whose new channels present this process's built-in-CA certificate even within the host. Otherwise the
+/// server would see only the calling user, and some requests concern the certificate.
 pub async fn showing<T>(work: impl Future<Output = T>) -> T {
     SHOWING.scope((), work).await
 }
@@ -252,8 +251,8 @@ pub async fn anonymously<T>(work: impl Future<Output = T>) -> T {
     ANONYMOUS.scope((), work).await
 }
 
-/// A gRPC channel that connects at first use and again after each loss. Each time with TLS if this process uses it by then and the
-/// other end is on another host, or the task that makes the channel is [`showing`] who it is.
+/// Returns a gRPC channel that connects on first use and reconnects after each loss. Each connection uses TLS if the
+/// current mode calls for it and the peer is remote, or if the channel was created inside [`showing`].
 pub fn connect_lazy(endpoint: &transport::Endpoint, address: &Endpoint, expected: Expected) -> Channel {
     let (is_showing, is_apart) = (SHOWING.try_with(|()| ()).is_ok(), needs_tls(address));
     let is_anonymous = ANONYMOUS.try_with(|()| ()).is_ok();
@@ -269,7 +268,7 @@ pub fn connect_lazy(endpoint: &transport::Endpoint, address: &Endpoint, expected
     endpoint.connect_with_connector_lazy(Observed { connector, address: address.clone() })
 }
 
-/// How to speak to any process of the cluster at this address; none: in plain text.
+/// Returns the TLS configuration for any cluster process at this address, or `None` for plaintext.
 pub(super) fn config_for(address: &Endpoint) -> Option<ClientConfig> {
     let identity = current().filter(|identity| needs_tls(address) && identity.encryption >= Encryption::Use)?;
     Some(secured(&identity.trust, Expected::ANYONE))
@@ -315,7 +314,7 @@ mod tests {
             Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
         }
 
-        /// A directory with the authority and a certificate that says these names.
+        /// Creates a directory with the CA and a certificate for these names.
         fn signs(&self, names: Vec<SanType>) -> TempDir {
             let (dir, key) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
             let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -349,7 +348,7 @@ mod tests {
         answered(endpoint.connect_with_connector_lazy(connector)).await
     }
 
-    /// Whether the server itself answers, whatever it says.
+    /// Succeeds if the request reaches the service, whatever the reply.
     async fn answered(channel: transport::Channel) -> Result<(), String> {
         match ProcessClient::new(channel).log_filter(LogFilterRequest::default()).await {
             Err(status) if status.code() != Code::FailedPrecondition => Err(format!("{status:?}")),
@@ -357,7 +356,7 @@ mod tests {
         }
     }
 
-    /// A connection that passes for one in plain text to this address, and its other end.
+    /// Returns both ends of a local connection that poses as a plaintext connection to `remote`.
     async fn in_plain_text(remote: &str, carries: Carries) -> (Plain<TcpStream>, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -369,7 +368,7 @@ mod tests {
         connection.0.read_u8().await.map_err(|error| error.kind())
     }
 
-    /// The last step ends what is there, and nothing before it does.
+    /// Only the last migration step closes existing plaintext connections.
     async fn goes_over_while_it_runs(own: &Path) {
         let ended = Err(io::ErrorKind::ConnectionAborted);
         let mut open = [
@@ -384,7 +383,7 @@ mod tests {
                 assert_eq!(reads(connection).await, Ok(b'x'), "{encryption:?}");
             }
         }
-        // One that waits for its peer hears of the end, too.
+        // A blocked reader is woken by the closure too.
         let (mut waiting, _peer) = in_plain_text("192.0.2.1:1", Carries::Requests).await;
         let waits = tokio::spawn(async move { waiting.read_u8().await.map_err(|error| error.kind()) });
         tokio::task::yield_now().await;
@@ -393,12 +392,12 @@ mod tests {
         let [requests, blocks, inside] = &mut open;
         assert_eq!(reads(requests).await, ended);
         assert_eq!(reads(inside).await, Ok(b'x'), "inside the host nobody listens in");
-        // With certificates that somebody brought, blocks are encrypted only where the configuration says so.
+        // With external certificates, the data plane is encrypted only if configured.
         assert_eq!(reads(blocks).await, Ok(b'x'));
         assert_eq!(reads(&mut in_plain_text("192.0.2.1:1", Carries::Requests).await).await, ended, "it came too late");
     }
 
-    /// One process has one identity, so this is one test.
+    /// A single test, because the identity is process-wide.
     #[tokio::test]
     async fn a_port_takes_tls_of_its_own_authority_and_no_other_beside_plain_text_of_its_host() {
         let (ours, theirs) = (Authority::new(), Authority::new());
@@ -418,10 +417,10 @@ mod tests {
         let strange = Trust::new(stranger.shows().map(|key| (*key).clone()), tls::authority(own.path()).unwrap());
         let strange = asks(&address, &Arc::new(strange.unwrap()), Expected::ANYONE).await;
         assert!(strange.is_err(), "a certificate of another authority is worse than none");
-        // Inside the host as ever.
+        // Local plaintext still works.
         answered(address.channel()).await.unwrap();
 
-        // The same port, with another certificate of the same authority for another host: known by its address, it is not taken.
+        // A certificate from the same CA but for another host fails host name verification.
         fs::copy(ours.signs(host("192.0.2.1")).path().join(SERVER_KEY), own.path().join(SERVER_KEY)).unwrap();
         assert!(renew(own.path()).is_err(), "half of a pair changes nothing");
         asks(&address, &of(&ours.signs(host("127.0.0.1"))), Expected::ANYONE).await.unwrap();
@@ -437,7 +436,7 @@ mod tests {
         let refused = asks(&address, &client, Expected::ANYONE).await.unwrap_err();
         assert!(refused.contains("NotValidForName"), "{refused}");
 
-        // Named by the cluster's own authority it is known wherever it is, for whom it is and for nobody else.
+        // A built-in-CA certificate is valid at any address, but only for the member that it names.
         replace(member(1, Part::Mdm, 2));
         assert_eq!(super::own().map(|own| (own.part, own.id)), Some((Part::Mdm, 2)));
         for expected in [Expected::ANYONE, Expected::part(Part::Mdm), Expected::exactly(Part::Mdm, 2)] {
@@ -447,7 +446,7 @@ mod tests {
             let refused = asks(&address, &client, wrong).await.unwrap_err();
             assert!(refused.contains("mdm/2, and not "), "{refused}");
         }
-        // Inside the host nobody asks who that is, but for who shows its certificate.
+        // Local connections verify the server's identity only inside `showing`.
         answered(address.channel_to(Expected::exactly(Part::Mdm, 1))).await.unwrap();
         let shown = async |id| showing(async { address.channel_to(Expected::exactly(Part::Mdm, id)) }).await;
         answered(shown(2).await).await.unwrap();

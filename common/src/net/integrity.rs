@@ -1,9 +1,9 @@
-//! A cipher suite of TLS 1.3 that encrypts nothing: each record is in plain text with a code that only the two ends can make. Who
-//! they are is proven as ever, and records can be neither changed nor left out nor played again.
+//! An integrity-only TLS 1.3 cipher suite: each record is plaintext plus a MAC. Peers authenticate as usual, and
+//! records cannot be modified, dropped or replayed.
 //!
-//! RFC 9150 has such suites by HMAC-SHA256, which takes twice as long. This one has Poly1305 with a key of its own for each record,
-//! made by ChaCha20 as in RFC 8439: the whole record is associated data, and there is nothing to encrypt. Its number is of those for
-//! private use, because both ends are processes of one cluster.
+//! RFC 9150 defines such suites with HMAC-SHA256, which takes twice as long. This one uses Poly1305 with a per-record
+//! key derived by ChaCha20 (RFC 8439), passing the whole record as associated data. Its code point is in the
+//! private-use range, since both ends belong to one cluster.
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, UnboundKey};
 use rustls::{
@@ -22,10 +22,10 @@ use rustls::{
 const NUMBER: CipherSuite = CipherSuite::Unknown(0xff01);
 const TAG: usize = 16;
 
-/// The suite, for who has chosen it.
+/// Returns the integrity-only suite.
 ///
 /// # Panics
-/// Never: rustls has the suite whose key schedule this one takes.
+/// Never: rustls provides the suite whose key schedule is reused.
 pub(super) fn suite() -> SupportedCipherSuite {
     static SUITE: std::sync::LazyLock<Tls13CipherSuite> = std::sync::LazyLock::new(|| {
         let like = TLS13_CHACHA20_POLY1305_SHA256.tls13().expect("a suite of TLS 1.3");
@@ -134,7 +134,7 @@ mod tests {
         Arc::new(provider)
     }
 
-    /// Both ends after their handshake.
+    /// Returns a client and a server that have completed the handshake.
     fn connected(client_knows: bool, server_knows: bool) -> (ClientConnection, ServerConnection) {
         let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["server".to_owned()]).unwrap();
         let mut roots = RootCertStore::empty();

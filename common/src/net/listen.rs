@@ -1,4 +1,4 @@
-//! Listening: one call that says clearly when a port is taken.
+//! Binds listening sockets, with a clear error when the port is in use.
 
 use std::io;
 
@@ -9,18 +9,18 @@ use super::{
     guard::{ConnectionLimits, Incoming},
 };
 
-/// Connections of a control or management port: people, consoles, probes and the MDM's own.
+/// Connection limit of a control or management port, used only by operators, consoles, probes and the MDM.
 const FEW: usize = 512;
 
-/// A port that cannot be had.
+/// Failure to bind a port.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Another process has it.
+    /// The address is already in use.
     #[error("{plane} port {endpoint} is taken; stop the process that has it or configure another port")]
     Taken {
         /// What the port is for.
         plane: &'static str,
-        /// Where.
+        /// The listen address.
         endpoint: Endpoint,
     },
     /// Anything else: no such address, no permission.
@@ -28,9 +28,9 @@ pub enum ListenError {
     Failed {
         /// What the port is for.
         plane: &'static str,
-        /// Where.
+        /// The listen address.
         endpoint: Endpoint,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -50,12 +50,12 @@ pub async fn listen(plane: &'static str, endpoint: &Endpoint) -> Result<TcpListe
     })
 }
 
-/// A listener as tonic's server takes it, for a port that few connect to.
+/// Wraps a listener for tonic's server, with the default limits of a low-traffic port.
 pub fn incoming(listener: TcpListener) -> Incoming {
     incoming_within(listener, ConnectionLimits::of(FEW))
 }
 
-/// A listener as tonic's server takes it, with its own limits.
+/// Wraps a listener for tonic's server, with the given limits.
 pub fn incoming_within(listener: TcpListener, limits: ConnectionLimits) -> Incoming {
     Incoming::new(listener, limits)
 }

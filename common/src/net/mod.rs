@@ -1,6 +1,6 @@
 //! Every socket of every component is opened here, so that certificates, limits and fault injection have one place.
 //!
-//! Between hosts, all speak TLS once the process has assumed an [`identity`].
+//! Traffic between hosts uses TLS once the process has installed an [`identity`].
 
 mod announced;
 mod certificate_problem;

@@ -1,8 +1,8 @@
-//! Who is at the other end of a connection: its addresses, and on the same host also the user whose process it is.
+//! Identifies the peer of a connection: its addresses and, on the same host, the user that owns its socket.
 //!
-//! The kernel knows the owner of each socket. A connection over the loopback has both of its ends here, so the owner of the
-//! other end can be asked for, and nobody but the kernel can say another one. That is how programs of the user who runs a
-//! cluster need no password on its host. A TCP relay that runs as root defeats this, so it can be [turned off](trust_loopback).
+//! Both ends of a loopback connection are local, so the kernel can report the peer's uid, which cannot be forged. The
+//! user who runs a cluster therefore needs no password on its host. A TCP relay that runs as root defeats this, so it
+//! can be [turned off](trust_loopback).
 //!
 //! Only a socket that a process still holds has an owner. Once it is closed the kernel reports inode 0 and often uid 0.
 
@@ -43,7 +43,7 @@ const TCP_LISTEN: u8 = 10;
 const BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
-/// The kernel answers at once. Never waited for without end, as a request waits with it.
+/// Netlink receive timeout. The kernel replies immediately, but a client request is blocked meanwhile.
 const PATIENCE: std::time::Duration = std::time::Duration::from_millis(200);
 
 static TRUSTS_LOOPBACK: AtomicBool = AtomicBool::new(true);
@@ -67,20 +67,20 @@ fn trusts_loopback() -> bool {
 pub struct Peer {
     remote: Option<SocketAddr>,
     local: Option<SocketAddr>,
-    /// Asked for at the first need, and then known: a socket does not change hands.
+    /// The uid of the peer's socket, looked up on first use and cached.
     owner: Arc<OnceLock<Option<u32>>>,
-    /// It has shown a certificate of the cluster's authority.
+    /// The peer presented a certificate signed by the cluster's CA.
     certified: bool,
-    /// Whom that certificate names.
+    /// The identity in that certificate.
     member: Option<Member>,
-    /// It speaks in plain text where TLS is required.
+    /// The peer uses plaintext although TLS is required.
     in_the_open: bool,
     /// The connection's slot at its listener.
     ticket: Option<Ticket>,
 }
 
 impl Peer {
-    /// Of a connection with these ends, as this process sees them.
+    /// Creates a peer from the connection's remote and local addresses.
     pub fn new(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
         Self { remote, local, owner: Arc::default(), certified: false, member: None, in_the_open: false, ticket: None }
     }
@@ -97,7 +97,7 @@ impl Peer {
         }
     }
 
-    /// The same, which showed this certificate. It must have been verified.
+    /// Records the peer's certificate, which must already be verified.
     #[must_use]
     pub fn certified(mut self, certificate: Option<&CertificateDer<'_>>) -> Self {
         self.certified = certificate.is_some();
@@ -105,30 +105,31 @@ impl Peer {
         self
     }
 
-    /// The same, which speaks in plain text where TLS is required: it is only told so.
+    /// Marks the peer as using plaintext although TLS is required.
     #[must_use]
     pub(super) const fn in_the_open(mut self) -> Self {
         self.in_the_open = true;
         self
     }
 
-    /// Whether it speaks in plain text where TLS is required. Nothing that it asks may be answered but with that.
+    /// Returns whether the peer uses plaintext although TLS is required. All its requests must be refused with that
+    /// reason.
     pub const fn is_in_the_open(&self) -> bool {
         self.in_the_open
     }
 
-    /// Who it is by its certificate, if that is one of the cluster's own authority.
+    /// Returns the identity in the peer's certificate, if the built-in CA issued it.
     pub const fn member(&self) -> Option<&Member> {
         self.member.as_ref()
     }
 
-    /// Whether it is one of the cluster's own processes: by its certificate, or because it belongs to the user who runs this one.
+    /// Returns whether the peer is a cluster process: it has a cluster certificate or is a trusted local user.
     pub fn is_of_the_cluster(&self) -> bool {
         self.certified || self.is_our_own()
     }
 
-    /// Whether it may say from which address a browser logs in. A server or client that could would escape the back-off against
-    /// guessing. A console may have the certificate of the MDM beside it.
+    /// Returns whether the peer may report a browser's address for a login. An SDS or SDC may not, or it could evade
+    /// login throttling. A console may use the certificate of a co-located MDM.
     pub fn may_be_a_console(&self) -> bool {
         self.is_of_the_cluster() && self.member.is_none_or(|member| matches!(member.part, Part::Mdm | Part::Mgmt))
     }
@@ -138,7 +139,7 @@ impl Peer {
         self.remote.zip(self.local)
     }
 
-    /// From where the connection comes.
+    /// Returns the peer's IP address.
     pub fn address(&self) -> Option<IpAddr> {
         self.remote.map(|remote| remote.ip().to_canonical())
     }
@@ -165,7 +166,7 @@ impl Peer {
 
 /// The user whose process has the socket with the address `of` that is connected to `to`. `None` if no process has it.
 fn owner_of(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
-    // Some containers have no such netlink, and all have the file, which takes longer the more connections there are.
+    // Some containers lack `sock_diag`. `/proc/net/tcp` always exists, but is slow with many connections.
     ask_kernel(of, to).or_else(|_| search_table(of, to))
 }
 
@@ -176,7 +177,7 @@ fn ask_kernel(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     let mut answer = [0; 512];
     let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
     let answer = &answer[..length.min(answer.len())];
-    // Anything else is an error: there is no such socket, say.
+    // Any other message type is an error, such as "no such socket".
     let kind = answer.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
     let word = |at: usize| answer.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes);
     let (Some(BY_FAMILY), Some(owner), Some(inode)) = (kind, word(OWNER_AT), word(INODE_AT)) else {
@@ -186,7 +187,7 @@ fn ask_kernel(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     Ok((inode != 0 && answer[STATE_AT] != TCP_LISTEN).then_some(owner))
 }
 
-/// Asks for one socket by both of its addresses.
+/// Builds a `sock_diag` request for the socket with these two addresses.
 fn request(of: SocketAddr, to: SocketAddr) -> Vec<u8> {
     let (of, to) = (canonical(of), canonical(to));
     let family = if of.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
@@ -222,7 +223,7 @@ fn search_table(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     Ok(owner_in(&fs::read_to_string("/proc/net/tcp")?, of, to).or_else(ipv6))
 }
 
-/// From the text of `/proc/net/tcp` or `/proc/net/tcp6`.
+/// Finds the socket's uid in the contents of `/proc/net/tcp` or `/proc/net/tcp6`.
 fn owner_in(table: &str, of: SocketAddr, to: SocketAddr) -> Option<u32> {
     let wanted = (canonical(of), canonical(to));
     table.lines().skip(1).find_map(|line| {
@@ -233,7 +234,7 @@ fn owner_in(table: &str, of: SocketAddr, to: SocketAddr) -> Option<u32> {
     })
 }
 
-/// `0100007F:1F41`: 32-bit words as the processor has them, then the port.
+/// Parses an address like `0100007F:1F41`: native-endian 32-bit words, then the port.
 fn address(text: &str) -> Option<SocketAddr> {
     let (host, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;

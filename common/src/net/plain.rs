@@ -1,10 +1,10 @@
-//! Connections in plain text to and from other hosts, and their end: none of them goes on once this process requires TLS there.
+//! Tracks plaintext connections with other hosts and closes them once this process requires TLS.
 //!
-//! Both ends then connect anew, with TLS, and repeat what was not answered. So a cluster is encrypted while it runs, and no
-//! process has to start again for it. Connections inside a host stay as they are.
+//! Both ends then reconnect with TLS and retry unanswered requests, so a TLS migration needs no restart. Connections
+//! within a host are unaffected.
 //!
-//! Each such connection is in one list, which is looked at when it begins, when it ends, and when the process goes over to TLS.
-//! Reading costs a look at a flag.
+//! A global registry is locked only when a connection opens or closes and when the TLS mode changes. A read only checks
+//! a flag.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ use tokio::{
 
 use super::{data, identity};
 
-/// What a connection is for: blocks may stay in plain text where requests do not.
+/// The kind of traffic on a connection. Block data may stay plaintext where control requests may not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Carries {
     Requests,
@@ -37,7 +37,7 @@ pub(super) enum Carries {
 }
 
 impl Carries {
-    /// Whether this process has no such connection in plain text to other hosts.
+    /// Returns whether remote plaintext connections of this kind are forbidden.
     fn is_over(self) -> bool {
         identity::is_required() && (self == Self::Requests || data::is_secured())
     }
@@ -66,12 +66,12 @@ fn open() -> MutexGuard<'static, BTreeMap<u64, Arc<Bell>>> {
     OPEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Ends what this process must not go on with. The identity that says so must be in force already.
+/// Closes the plaintext connections that the current TLS mode forbids. Install the new identity first.
 pub(super) fn end_what_is_over() {
     open().values().for_each(|bell| bell.ring_if_over());
 }
 
-/// For how long a connection in plain text may last. Belongs to the connection.
+/// A plaintext connection's entry in the registry, removed on drop.
 #[derive(Debug)]
 pub(super) struct Term {
     number: u64,
@@ -79,19 +79,19 @@ pub(super) struct Term {
 }
 
 impl Term {
-    /// None: the other end is on this host, and nobody hears them.
+    /// Registers a connection. Returns `None` for a loopback peer, which needs no TLS.
     pub(super) fn of(remote: Option<SocketAddr>, carries: Carries) -> Option<Self> {
         // The kernel delivers nothing from another host with a loopback address.
         remote.filter(|remote| !remote.ip().to_canonical().is_loopback())?;
         let bell = Arc::new(Bell { carries, rung: AtomicBool::new(false), reader: AtomicWaker::new() });
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         open().insert(number, Arc::clone(&bell));
-        // After it is in the list: whoever goes over to TLS at this moment sees it there, or is seen here.
+        // Check after registering, so that a concurrent switch to TLS is never missed.
         bell.ring_if_over();
         Some(Self { number, bell })
     }
 
-    /// Fails once the connection is over, and wakes the reader then.
+    /// Fails if the connection must close; otherwise registers the reader to be woken when it must.
     pub(super) fn check(&self, context: &Context<'_>) -> io::Result<()> {
         self.bell.reader.register(context.waker());
         self.is_running()
@@ -114,7 +114,7 @@ impl Drop for Term {
     }
 }
 
-/// A connection in plain text, or the half of one that reads.
+/// A plaintext connection, or its read half.
 #[derive(Debug)]
 pub struct Plain<S> {
     stream: S,
@@ -139,7 +139,7 @@ impl Plain<TcpStream> {
         self.stream
     }
 
-    /// Whoever reads hears of the end, and ends the other half.
+    /// Splits the connection. Only the read half detects a forced closure; its owner must close the write half.
     pub(super) fn into_split(self) -> (Plain<OwnedReadHalf>, OwnedWriteHalf) {
         let (reader, writer) = self.stream.into_split();
         (Plain { stream: reader, term: self.term }, writer)

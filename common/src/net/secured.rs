@@ -27,7 +27,7 @@ use super::{
 /// After which the next address of a name is tried as well (RFC 8305 has 250 ms).
 const NEXT_ADDRESS: Duration = Duration::from_millis(250);
 
-/// Connects to one address. `way` says how, each time; none is plain text.
+/// Connects to one address. `way` supplies the TLS configuration for each connection; `None` means plaintext.
 #[derive(Clone)]
 pub(super) struct Connector<W> {
     address: Endpoint,
@@ -64,8 +64,8 @@ impl<W: Fn() -> Option<ClientConfig>> Service<Uri> for Connector<W> {
     }
 }
 
-/// A name may have several addresses, of which some answer nobody: each gets its turn soon after the one before, and the first that
-/// answers is taken.
+/// Connects to the first address that responds. Attempts are staggered and overlap, since some addresses of a name may
+/// be unreachable.
 pub(super) async fn connect(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let (mut addresses, mut trying) = (addresses.fuse().peekable(), FuturesUnordered::new());
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
@@ -85,7 +85,7 @@ pub(super) async fn connect(addresses: impl Iterator<Item = SocketAddr>) -> io::
     }
 }
 
-/// What a certificate without a name of ours must say.
+/// Returns the name to verify in a certificate that carries no cluster identity.
 ///
 /// # Errors
 /// When no certificate can name this address.
@@ -106,7 +106,7 @@ mod tests {
         let (good, closed) = (listener.local_addr().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
         let refuses = closed.local_addr().unwrap();
         drop(closed);
-        // Its queue is full, so the kernel leaves the next one without an answer.
+        // With a full accept queue, the kernel ignores the next connection attempt.
         let deaf = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
         deaf.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
         deaf.listen(0).unwrap();

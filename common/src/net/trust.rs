@@ -1,8 +1,8 @@
-//! What this process shows at both ends of its connections, and whom it takes for a process of its cluster. Both can be replaced
-//! while it runs: each handshake asks anew.
+//! This process's certificate and its verification of peers. The certificate and CAs can be replaced at run time: each
+//! handshake reads the current ones.
 //!
-//! A certificate of the cluster's own authority counts for whom it names ([`Member`]), wherever that process is. One without such
-//! a name counts for the host names and addresses in it.
+//! A certificate from the built-in CA is verified by the [`Member`] it names, at any address. Other certificates are
+//! verified by host name or IP address.
 
 use std::{
     fmt,
@@ -31,7 +31,7 @@ use rustls::{
 
 use crate::certificate::{Member, Part, names_unknown_member};
 
-/// Who must be at the other end. Whoever shows a certificate without a [`Member`] is known by its address instead.
+/// The identity that a server must have. A certificate without a [`Member`] is verified by address instead.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Expected {
     part: Option<Part>,
@@ -42,12 +42,12 @@ impl Expected {
     /// Any process of the cluster.
     pub const ANYONE: Self = Self { part: None, id: None };
 
-    /// One that does this.
+    /// Any process with this role.
     pub const fn part(part: Part) -> Self {
         Self { part: Some(part), id: None }
     }
 
-    /// This one and no other.
+    /// Only the process with this role and id.
     pub const fn exactly(part: Part, id: u64) -> Self {
         Self { part: Some(part), id: Some(id) }
     }
@@ -67,7 +67,7 @@ impl fmt::Display for Expected {
     }
 }
 
-/// A certificate that is good, and another's.
+/// A valid certificate that names an unexpected process.
 #[derive(Clone, thiserror::Error)]
 #[error("the process there is {found}, and not {expected}")]
 struct WrongMember {
@@ -75,7 +75,7 @@ struct WrongMember {
     expected: Expected,
 }
 
-/// This is what rustls shows of it.
+/// rustls reports this error through `Debug`.
 impl fmt::Debug for WrongMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -84,19 +84,19 @@ impl fmt::Debug for WrongMember {
 
 #[derive(Clone, Debug)]
 struct Held {
-    /// None for the command line: it shows nothing.
+    /// `None` for a client without a certificate, such as the CLI.
     key: Option<Arc<CertifiedKey>>,
-    /// Whom the own certificate names.
+    /// The identity in this process's certificate.
     own: Option<Member>,
     trusted: Trusted,
 }
 
-/// Whom this process takes.
+/// This process's trust anchors.
 #[derive(Clone, Debug)]
 enum Trusted {
-    /// Whoever has a certificate of one of these authorities.
+    /// Trusts certificates signed by these CAs.
     Authorities { roots: Arc<RootCertStore>, clients: Arc<dyn ClientCertVerifier> },
-    /// Whoever shows that this authority signed for it. Nobody else is known yet: the process is about to join.
+    /// Trusts chains signed by the CA with this fingerprint; used while joining a cluster.
     Pinned(Fingerprint),
 }
 
@@ -116,7 +116,7 @@ impl Trusted {
     }
 }
 
-/// Certificate, key and authorities of this process.
+/// The certificate, key and CAs of this process.
 #[derive(Debug)]
 pub(super) struct Trust {
     provider: Arc<CryptoProvider>,
@@ -124,20 +124,20 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    /// Shows `key`, and takes those that `roots` signed.
+    /// Presents `key` and trusts `roots`.
     pub(super) fn new(key: Option<CertifiedKey>, roots: RootCertStore) -> Result<Self, VerifierBuilderError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let held = RwLock::new(Held::new(key, roots, &provider)?);
         Ok(Self { provider, held })
     }
 
-    /// Shows nothing, and takes nobody but whom the authority of this fingerprint has signed.
+    /// Presents no certificate and trusts only the CA with this fingerprint.
     pub(super) fn pinned(authority: Fingerprint) -> Self {
         let held = Held { key: None, own: None, trusted: Trusted::Pinned(authority) };
         Self { provider: Arc::new(rustls::crypto::ring::default_provider()), held: RwLock::new(held) }
     }
 
-    /// From now on shows and takes these. Connections that are there stay.
+    /// Replaces the certificate and CAs for new connections.
     pub(super) fn replace(&self, key: Option<CertifiedKey>, roots: RootCertStore) -> Result<(), VerifierBuilderError> {
         let held = Held::new(key, roots, &self.provider)?;
         *self.held.write().unwrap_or_else(PoisonError::into_inner) = held;
@@ -153,17 +153,18 @@ impl Trust {
         self.held().key
     }
 
-    /// Whom the own certificate names.
+    /// Returns the identity in this process's certificate.
     pub(super) fn own(&self) -> Option<Member> {
         self.held().own
     }
 
-    /// For a port: clients are asked for a certificate, and must have one if `mandatory`. One that is not good is always refused.
+    /// Returns a server configuration that requests a client certificate, and requires one if `mandatory`. An invalid
+    /// certificate is always rejected.
     pub(super) fn server_config(self: &Arc<Self>, mandatory: bool) -> Result<ServerConfig, Error> {
         self.server_config_by(Arc::clone(&self.provider), mandatory)
     }
 
-    /// The same, with the cipher suites of another provider.
+    /// Like `server_config`, with the cipher suites of `provider`.
     pub(super) fn server_config_by(
         self: &Arc<Self>,
         provider: Arc<CryptoProvider>,
@@ -173,18 +174,18 @@ impl Trust {
         let clients = Arc::new(Clients { trust: Arc::clone(self), mandatory });
         let shown = Arc::new(Shown(Arc::clone(self)));
         let mut config = builder.with_client_cert_verifier(clients).with_cert_resolver(shown);
-        // Who was let in by a certificate that is over comes with a new one.
+        // Disable resumption, which would let a client outlive its certificate.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
     }
 
-    /// For connections to those that are `expected`.
+    /// Returns a client configuration that accepts only an `expected` server.
     pub(super) fn client_config(self: &Arc<Self>, expected: Expected) -> Result<ClientConfig, Error> {
         self.client_config_by(Arc::clone(&self.provider), expected)
     }
 
-    /// The same, with the cipher suites of another provider.
+    /// Like `client_config`, with the cipher suites of `provider`.
     pub(super) fn client_config_by(
         self: &Arc<Self>,
         provider: Arc<CryptoProvider>,
@@ -202,7 +203,8 @@ impl Trust {
         self.held.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether a good certificate is of this cluster. One authority signs for one cluster, unless somebody copied it.
+    /// Returns whether `member` belongs to this cluster. A valid signature is not enough if the CA was copied to
+    /// another cluster.
     fn is_ours(&self, member: &Member) -> bool {
         self.own().is_none_or(|own| own.cluster == member.cluster)
     }
@@ -244,7 +246,7 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-/// What is the same for both ends: signatures as rustls checks them.
+/// Signature checks shared by the client and server verifiers, delegated to rustls.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(
@@ -272,7 +274,7 @@ macro_rules! signatures {
     };
 }
 
-/// Verifies who connects.
+/// Verifies client certificates.
 #[derive(Debug)]
 struct Clients {
     trust: Arc<Trust>,
@@ -285,7 +287,7 @@ impl ClientCertVerifier for Clients {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // They would be of the authorities of the start; clients have one certificate to show anyway.
+        // Hints would go stale when the CAs change, and clients have only one certificate anyway.
         &[]
     }
 
@@ -309,7 +311,7 @@ impl ClientCertVerifier for Clients {
     signatures!();
 }
 
-/// Verifies to whom this process connects.
+/// Verifies server certificates.
 #[derive(Debug)]
 struct Servers {
     trust: Arc<Trust>,

@@ -39,11 +39,11 @@ use crate::{
     telemetry::rpc::Calling,
 };
 
-/// First pause after every member was asked in vain; doubles up to [`LONGEST_PAUSE`]. An election takes 0.5 to 1.5 s.
+/// Initial back-off after all members have failed; doubles up to [`LONGEST_PAUSE`]. An election takes 0.5 to 1.5 s.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 
-/// How long a call may take, and how long one member may take to answer before another is asked.
+/// The overall and per-attempt timeouts of a call.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
     /// For the whole call.
@@ -59,10 +59,11 @@ impl Patience {
     }
 }
 
-/// Finds the leader among the members and whoever they name. Cheap to clone; clones share one session.
+/// An MDM client that finds the leader by trying members and following redirects. Cheap to clone; clones share one
+/// session.
 ///
-/// The configured members are where it starts. Once it is told who they are now ([`MdmClient::learn_members`]) it asks
-/// those; the configured ones come in again when none of them answers.
+/// It starts with the configured members and switches to the current membership on [`MdmClient::learn_members`]. The
+/// configured members are added back when none of those answers.
 #[derive(Clone, Debug)]
 pub struct MdmClient {
     shared: Arc<Shared>,
@@ -75,7 +76,7 @@ struct Shared {
     /// Where learned members are kept for the next start.
     memory: Option<PathBuf>,
     state: Mutex<State>,
-    /// How far this component has followed the cluster.
+    /// The newest history point that this component has seen.
     history: History,
     /// Held across the await so that concurrent first writes open one session, not many.
     session: tokio::sync::Mutex<Option<Session>>,
@@ -83,12 +84,12 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Never empty, unless nobody was configured.
+    /// Empty only if no members were configured.
     members: Vec<Endpoint>,
-    /// The log entry that made them the members; 0 for configured ones.
+    /// Log index of this membership; 0 for the configured list.
     members_as_of: u64,
     cluster: Option<ClusterId>,
-    /// The newest that was seen; 0: none.
+    /// The newest cluster generation seen; 0 if none.
     generation: ClusterGeneration,
     channels: HashMap<Endpoint, Channel>,
     leader: Option<Endpoint>,
@@ -99,8 +100,7 @@ struct State {
     abandoned: Option<ClientId>,
 }
 
-/// A request on its way. Dropped before it was answered, whether the caller gave up or was cancelled, it takes its
-/// session with it.
+/// Guard for a request in flight. If dropped unanswered, after a timeout or cancellation, it abandons the session.
 struct Unanswered<'a> {
     shared: &'a Shared,
     request: RequestId,
@@ -123,16 +123,16 @@ enum Kind {
     Write,
 }
 
-/// How often the time of an attempt to read is doubled at most.
+/// Maximum number of times that a read's per-attempt timeout is doubled.
 const MOST_DOUBLINGS: u32 = 6;
 
-/// One sending of a request. The loops that send take any kind of it, so that they are compiled once and not for each of
-/// the hundred requests there are; its answer is put aside in an [`Answer`].
+/// One attempt at a request, type-erased so that the retry loops are compiled once rather than per request type. The
+/// reply is stored in an [`Answer`].
 type Sending<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + Send + 'a>>;
 type Attempt<'a> = dyn Fn(Connection) -> Sending<'a> + Sync + 'a;
 type Writing<'a> = dyn Fn(Connection, RequestId) -> Sending<'a> + Sync + 'a;
 
-/// Where a sending leaves its answer.
+/// Holds the reply of a successful attempt.
 struct Answer<T>(Mutex<Option<T>>);
 
 impl<T> Default for Answer<T> {
@@ -150,7 +150,7 @@ impl<T: Send> Answer<T> {
         })
     }
 
-    /// The answer of a sending that succeeded.
+    /// Returns the reply; an attempt must have succeeded.
     fn take(self) -> T {
         let answer = self.0.into_inner().expect("no code panics while it holds this lock");
         answer.expect("a sending that succeeds leaves its answer")
@@ -158,14 +158,14 @@ impl<T: Send> Answer<T> {
 }
 
 impl MdmClient {
-    /// `name` says who asks, for the audit; `members` is the configured list.
+    /// Creates a client. `name` identifies the caller in the audit log; `members` is the configured list.
     pub fn new(name: impl Into<String>, members: Vec<Endpoint>) -> Self {
         Self::made(name.into(), members, None)
     }
 
-    /// As [`new`](Self::new), and keeps the members it learns in the file `memory`: a process that starts after all
-    /// configured members were replaced still finds the cluster. An unreadable file counts as none. How far it follows the
-    /// cluster is kept beside it, in the file `followed`: from then on MDMs that lack that are not followed (S18).
+    /// Like [`new`](Self::new), but persists learned members in the file `memory`, so that a restart finds the cluster
+    /// even if all configured members were replaced. An unreadable file is ignored. The sibling file `followed` stores
+    /// the newest history point, to detect rolled-back MDMs (S18).
     pub fn with_memory(name: impl Into<String>, members: Vec<Endpoint>, memory: PathBuf) -> Self {
         Self::made(name.into(), members, Some(memory))
     }
@@ -173,7 +173,7 @@ impl MdmClient {
     fn made(name: String, configured: Vec<Endpoint>, memory: Option<PathBuf>) -> Self {
         let remembered = memory.as_deref().map(recall).unwrap_or_default();
         let members = if remembered.is_empty() { configured.clone() } else { union(remembered, &configured) };
-        // Not everybody begins with the same member: thousands of watchers would all be its own.
+        // Start at a random member to spread watchers across the MDMs.
         let turn = rand::rng().random_range(0..members.len().max(1));
         let state = Mutex::new(State { members, turn, ..State::default() });
         let session = tokio::sync::Mutex::default();
@@ -181,8 +181,8 @@ impl MdmClient {
         Self { shared: Arc::new(Shared { name: name.into(), configured, memory, state, history, session }) }
     }
 
-    /// The members are these since log entry `as_of`, says one of them. An earlier list than the one known is that of a
-    /// member that lags or was removed, and changes nothing.
+    /// Records the membership as of log index `as_of`. An older list comes from a lagging or removed member and is
+    /// ignored.
     pub async fn learn_members(&self, as_of: u64, members: Vec<Endpoint>) {
         {
             let mut state = self.state();
@@ -200,13 +200,13 @@ impl MdmClient {
             let lines: String = members.iter().map(|member| format!("{member}\n")).collect();
             durable::replace(&memory, lines.as_bytes())
         });
-        // It only matters to a later start, which has the configured members as well.
+        // Not fatal: the file is read only at startup, which also has the configured members.
         if let Ok(Err(error)) = written.await {
             tracing::warn!("cannot remember the MDMs: {error}: {}", error.io());
         }
     }
 
-    /// From now on every call says who calls. A session that was opened before belongs to who called then.
+    /// Sets the credential for later calls, and drops the session, which belongs to the previous caller.
     pub async fn set_token(&self, token: Option<&Bearer>) {
         let token = token.map(|token| {
             let mut value = MetadataValue::try_from(token.header()).expect("hexadecimal digits are ASCII");
@@ -217,30 +217,30 @@ impl MdmClient {
         *self.shared.session.lock().await = None;
     }
 
-    /// From now on every call names this cluster.
+    /// Sets the cluster id sent with later calls.
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.state().cluster = Some(cluster);
         self.shared.history.belongs_to(cluster);
     }
 
-    /// An MDM of this generation says that it has come this far, and what it says is followed. From now on every call names
-    /// that point, and MDMs that lack it refuse the call (S18).
+    /// Records a history point reported by an MDM of this generation. Later calls carry the point, and MDMs that lack
+    /// it refuse them (S18).
     pub fn follow(&self, generation: ClusterGeneration, point: &HistoryPoint) {
         self.shared.history.advance(Followed::reached(generation, point));
     }
 
-    /// Keeps on disk how far the cluster is followed, until it is dropped.
+    /// Persists the history point as it advances, until the future is dropped.
     pub async fn keep_history(&self) {
         self.shared.history.keep().await;
     }
 
-    /// From now on every call names this generation of the cluster, if it is newer than the last one (S19).
+    /// Raises the cluster generation sent with later calls; an older one is ignored (S19).
     pub fn set_generation(&self, generation: ClusterGeneration) {
         let mut state = self.state();
         state.generation = state.generation.max(generation);
     }
 
-    /// The newest generation that was seen; 0: none.
+    /// Returns the newest cluster generation seen, or 0 if none.
     pub fn generation(&self) -> ClusterGeneration {
         self.state().generation
     }
@@ -325,7 +325,7 @@ impl MdmClient {
         (endpoint, connection)
     }
 
-    /// What [`any_member`](Self::any_member) answered, for the log: an older MDM is said once, by name.
+    /// Reports an error from an [`any_member`](Self::any_member) connection, so that a rolled-back MDM is logged once.
     pub(crate) fn refused_by(&self, endpoint: &Endpoint, error: &Status) {
         self.shared.history.refused(endpoint, error);
     }
@@ -334,7 +334,8 @@ impl MdmClient {
         Some((self.shared.history.newest()?, Arc::clone(&self.shared.name)))
     }
 
-    /// A connection to the leader as last known, else to some member; [`Self::not_here`] says that it was wrong.
+    /// Returns a connection to the last known leader, else to the next member. Report a wrong guess with
+    /// [`Self::not_here`].
     pub fn leader_guess(&self) -> (Endpoint, Connection) {
         self.leader_guess_within(None)
     }
@@ -349,7 +350,7 @@ impl MdmClient {
         (endpoint, connection)
     }
 
-    /// `endpoint` failed or is not the leader; `hint` is what it said.
+    /// Records that `endpoint` failed or is not the leader, and follows any leader hint in `error`.
     pub fn not_here(&self, endpoint: &Endpoint, error: &Status) {
         self.shared.history.refused(endpoint, error);
         let hinted = status::leader_hint(error).and_then(|hint| hint.address?.parse().ok());
@@ -395,7 +396,7 @@ impl MdmClient {
             if left.is_zero() {
                 break;
             }
-            // A list of half a million volumes may take longer than one attempt, each time anew.
+            // Extend a read's timeout after each expiry: listing half a million volumes could otherwise never finish.
             let longer = match kind {
                 Kind::Read => 1 << silent,
                 Kind::Write => 1,
@@ -413,7 +414,7 @@ impl MdmClient {
                 }
                 Err(error) => error,
             };
-            // The connection and the member know the time, too, and say "cancelled" if their timer is the first.
+            // The channel and the MDM enforce the same timeout, and report "cancelled" if their timer fires first.
             if matches!(error.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
                 silent = (silent + 1).min(MOST_DOUBLINGS);
             }
@@ -428,10 +429,10 @@ impl MdmClient {
                 Verdict::NotExecuted => {}
                 Verdict::Ambiguous => ambiguous = true,
                 Verdict::Overloaded(asked) => {
-                    // The leader stays the leader; one that is none yet, or no longer, is not asked twice.
+                    // Retry the known leader; otherwise move on to another member.
                     self.overloaded(&endpoint);
                     last = Some(Box::new(error));
-                    // Never earlier than asked, and not all at the same time.
+                    // Wait at least the requested time, with jitter.
                     let jittered = asked.mul_f64(rand::rng().random_range(1.0..2.0));
                     tokio::time::sleep(jittered.min(patience.deadline.saturating_sub(started.elapsed()))).await;
                     continue;
@@ -444,7 +445,7 @@ impl MdmClient {
             self.not_here(&endpoint, &error);
             asked = union(asked, &[endpoint]);
             last = Some(Box::new(error));
-            // A named leader is asked at once; after a full round without one, give an election time.
+            // Follow a leader hint immediately; after a full round without one, back off to allow an election.
             if !hinted && attempt.is_multiple_of(self.members().len().max(1)) {
                 self.widen();
                 let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.0));
@@ -462,13 +463,13 @@ impl MdmClient {
         }
         match last {
             Some(last) if ambiguous => Err(MdmError::Unknown { waited, last }),
-            // The leader was there, and had too much to do.
+            // The leader was reachable but overloaded.
             Some(last) if status::reason(&last) == Some(Reason::Overloaded) => Err(MdmError::Refused(last)),
             last => Err(MdmError::NoLeader { members: self.member_list(), waited, last }),
         }
     }
 
-    /// `endpoint` asks for a pause. If it leads it is asked again; one that is not known to lead need not be.
+    /// Handles an overload reply: keeps the cached leader only if it is `endpoint`.
     fn overloaded(&self, endpoint: &Endpoint) {
         let mut state = self.state();
         if state.leader.as_ref() != Some(endpoint) {
@@ -476,7 +477,7 @@ impl MdmClient {
         }
     }
 
-    /// A round was in vain: the configured members are asked, too.
+    /// Adds the configured members back after a round in which all members failed.
     fn widen(&self) {
         let mut state = self.state();
         let known = std::mem::take(&mut state.members);
@@ -492,7 +493,7 @@ impl MdmClient {
     }
 }
 
-/// What an earlier process learned.
+/// Loads the member list persisted by an earlier run.
 fn recall(memory: &Path) -> Vec<Endpoint> {
     let bytes = durable::read_if_exists(memory).ok().flatten().unwrap_or_default();
     String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect()

@@ -1,4 +1,4 @@
-//! Whom the client asks, when it asks again, and what it knows of an outcome.
+//! Tests of member selection, retries and outcome reporting.
 
 use super::*;
 
@@ -105,7 +105,7 @@ async fn members_are_learned_kept_and_forgotten_only_for_others() {
     assert_eq!(first.members(), [endpoint(2), endpoint(3)]);
     first.learn_members(4, vec![endpoint(1), endpoint(2)]).await;
     assert_eq!(first.members(), [endpoint(2), endpoint(3)], "of a member that lags");
-    // The next process starts with what was learned, and with what was configured behind it.
+    // After a restart, the learned members come first, followed by the configured ones.
     assert_eq!(client().members(), [endpoint(2), endpoint(3), endpoint(1)]);
     std::fs::write(&memory, b"\xff nonsense").unwrap();
     assert_eq!(client().members(), [endpoint(1), endpoint(2)]);
