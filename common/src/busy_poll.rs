@@ -1,12 +1,11 @@
-//! Looking again for a moment before going to sleep.
+//! Adaptive busy polling before sleeping.
 //!
-//! A client at depth 1 sends its next request some microseconds after a reply. To sleep in between costs more than the
-//! request: an idle processor has to be woken, tens of microseconds in a virtual machine. So a connection that has answered
-//! everything looks again for a while, as long as that pays: the kernel's halt polling decides alike
-//! (Documentation/virt/guest-halt-polling.rst).
+//! A client at queue depth 1 sends its next request microseconds after a reply. Sleeping in between costs more than the
+//! request: waking an idle CPU takes tens of microseconds in a virtual machine. An idle connection therefore polls
+//! briefly, as long as that pays off, like the kernel's halt polling (Documentation/virt/guest-halt-polling.rst).
 //!
-//! Whoever looks again yields the processor in between. A thread that computes takes it then for a whole time slice, whereas a
-//! sleeper would have been woken at once. So [`Yields`] ends all looking while the host is busy with such work.
+//! The poller yields the CPU between polls. A CPU-bound thread would then keep it for a whole time slice, whereas a
+//! sleeping thread would have been woken at once, so [`Yields`] suspends polling while the host runs such work.
 
 use std::pin::pin;
 use std::task::Context;
@@ -16,20 +15,20 @@ use crate::clock::MonotonicTime;
 
 /// The setting `busy_poll_us` by default.
 pub const BUSY_POLL_US: u64 = 100;
-/// Longer than any wait that is worth looking through; more would only burn the processor.
+/// Upper limit of `busy_poll_us`; longer polling only wastes CPU time.
 pub const MOST_BUSY_POLL_US: u64 = 10_000;
 
-/// A thread that keeps the processor for longer is busy with something else than our requests.
+/// A yield longer than this indicates an unrelated CPU-bound thread.
 const LONG_YIELD: Duration = Duration::from_millis(1);
-/// After a long yield there is none for this time, so that such a thread takes only a few per cent.
+/// Yielding is suspended for this long after a long yield, limiting the loss to a few per cent.
 const YIELD_PAUSE: Duration = Duration::from_millis(100);
-/// So many long waits in a row, and the next one is slept from its beginning.
+/// After this many consecutive long waits, the next wait sleeps without polling.
 const VAIN: u8 = 3;
 
-/// Whether one NBD connection, or one thread that calls the library, looks again.
+/// The busy-polling state of one NBD connection or one thread that calls the library.
 #[derive(Clone, Copy, Debug)]
 pub struct BusyPoll {
-    /// How long it looks at most; zero is never.
+    /// Maximum polling time per wait; zero disables polling.
     most: Duration,
     waiting_since: Option<MonotonicTime>,
     vain: u8,
@@ -37,37 +36,38 @@ pub struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Looks again for up to `most` of each wait.
+    /// Polls for up to `most` in each wait.
     pub fn new(most: Duration) -> Self {
         Self { most, waiting_since: None, vain: 0, yields: Yields::default() }
     }
 
-    /// Whether it ever looks again.
+    /// Returns whether polling is enabled.
     pub fn is_on(&self) -> bool {
         !self.most.is_zero()
     }
 
-    /// There is nothing to do: whether to look again at once. A wait shorter than `most` makes the next one be looked through too.
+    /// Called when idle; returns whether to poll again instead of sleeping. A wait shorter than `most` re-enables
+    /// polling.
     pub fn looks_again(&mut self, now: MonotonicTime) -> bool {
         let since = *self.waiting_since.get_or_insert(now);
         self.vain < VAIN && now.since(since) < self.most && self.yields.may_yield(now)
     }
 
-    /// Something came.
+    /// Records that work arrived, ending the current wait.
     pub fn came(&mut self, now: MonotonicTime) {
         if let Some(since) = self.waiting_since.take() {
             self.vain = if now.since(since) <= self.most { 0 } else { VAIN.min(self.vain + 1) };
         }
     }
 
-    /// Lets every other thread run that could, between two looks.
+    /// Yields the CPU between two polls.
     pub fn give_way(&mut self) {
         self.yields.give_way();
     }
 
-    /// Has this task polled again after one look at the sockets. Every other task and thread that could run goes first.
+    /// Reschedules this task after one poll of the sockets, letting other tasks and threads run first.
     pub fn poll_again(&mut self, context: &mut Context<'_>) {
-        // Its first poll puts the task behind the runtime's next look at its sockets.
+        // The first poll of `yield_now` defers the task until the runtime has polled its sockets.
         let _pending = pin!(tokio::task::yield_now()).poll(context);
         self.give_way();
     }
@@ -80,12 +80,12 @@ pub struct Yields {
 }
 
 impl Yields {
-    /// Whether the last long yield is long enough ago.
+    /// Returns whether `YIELD_PAUSE` has passed since the last long yield.
     pub fn may_yield(&self, now: MonotonicTime) -> bool {
         self.last_long.is_none_or(|at| now.since(at) >= YIELD_PAUSE)
     }
 
-    /// Lets every other thread run that could, if [`Self::may_yield`].
+    /// Yields the CPU if [`Self::may_yield`].
     pub fn give_way(&mut self) {
         let before = MonotonicTime::now();
         if self.may_yield(before) {
@@ -111,7 +111,7 @@ mod tests {
         MonotonicTime::from_start(Duration::from_micros(micros))
     }
 
-    /// Waits from `from` to `to`; how long it looked again.
+    /// Simulates a wait from `from` to `to`; returns the microseconds spent polling.
     fn wait(busy: &mut BusyPoll, from: u64, to: u64) -> u64 {
         let looked = (from..to).take_while(|now| busy.looks_again(at(*now))).count();
         busy.came(at(to));
@@ -144,7 +144,7 @@ mod tests {
         assert!(yields.may_yield(at(104_000)));
     }
 
-    /// Beside a thread that computes, a wait is long whenever it is looked through, and short whenever it is slept.
+    /// Next to a CPU-bound thread, polled waits are long and sleeping waits are short.
     #[test]
     fn on_a_busy_host_a_short_wait_does_not_begin_it_anew() {
         let mut busy = BusyPoll::new(MOST);

@@ -1,7 +1,7 @@
-//! Who a certificate of the cluster's own authority is for: the cluster, what the process does in it, and under which number.
+//! The identity in a certificate from the cluster's built-in CA: cluster, role and id. Pure.
 //!
-//! It stands in the certificate as a URI, `pflex://CLUSTER/ROLE/ID`, so that processes recognise one another wherever they are.
-//! Certificates that people bring themselves have none, and are known by the names and addresses in them. Pure.
+//! It is a URI SAN, `pflex://CLUSTER/ROLE/ID`, so processes recognise each other at any address. Externally issued
+//! certificates have none and are verified by host name or IP address.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr, str::FromStr};
 
@@ -13,21 +13,21 @@ use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 const SCHEME: &str = "pflex://";
 
-/// What a process does in its cluster.
+/// The role of a process in its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Part {
-    /// Keeps the metadata.
+    /// Metadata manager.
     Mdm,
-    /// Keeps blocks.
+    /// Storage data server.
     Sds,
-    /// Serves volumes.
+    /// Storage data client.
     Sdc,
-    /// Shows the cluster to people. Its number is that of the token with which it joined.
+    /// Management console. Its id is that of its join token.
     Mgmt,
 }
 
 impl Part {
-    /// As it is stored: never another number.
+    /// Returns the persisted code; these values must never change.
     pub const fn code(self) -> u32 {
         match self {
             Self::Mdm => 1,
@@ -37,7 +37,7 @@ impl Part {
         }
     }
 
-    /// The part of a code.
+    /// Returns the role for a persisted code, or `None` if the code is unknown.
     pub const fn of(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::Mdm),
@@ -48,7 +48,7 @@ impl Part {
         }
     }
 
-    /// As commands and certificates write it.
+    /// Returns the spelling used in commands and certificates.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Mdm => "mdm",
@@ -65,7 +65,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// Text that names no part of a cluster.
+/// An unknown role name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("`{0}` is none of mdm, sds, sdc, mgmt")]
 pub struct ParsePartError(String);
@@ -84,9 +84,9 @@ impl FromStr for Part {
 pub struct Member {
     /// The cluster.
     pub cluster: ClusterId,
-    /// What it does there.
+    /// The process's role.
     pub part: Part,
-    /// Its number among those that do the same. A name could change.
+    /// The process's id within its role; unlike a name, it never changes.
     pub id: u64,
 }
 
@@ -96,7 +96,7 @@ impl fmt::Display for Member {
     }
 }
 
-/// Text that is no [`Member`].
+/// Text that is not a valid [`Member`] URI.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("`{0}` is not pflex://CLUSTER/ROLE/ID")]
 pub struct ParseMemberError(String);
@@ -111,13 +111,13 @@ impl FromStr for Member {
             let (part, id) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
             parts.next().is_none().then_some(Self { cluster, part, id })
         });
-        // What is written in another way than here was not written by an authority of ours.
+        // Accept only the canonical form, which is all that the built-in CA issues.
         parsed.filter(|member| member.to_string() == text).ok_or_else(|| ParseMemberError(text.to_owned()))
     }
 }
 
 impl Member {
-    /// Whom a certificate is for; none: it is not of a cluster's own authority, or says two things.
+    /// Returns the certificate's identity; `None` unless it has exactly one `pflex://` URI and that URI is valid.
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = EndEntityCert::try_from(certificate).ok()?;
         let mut named = certificate.valid_uri_names().filter(|name| name.starts_with(SCHEME));
@@ -181,7 +181,7 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// By what a certificate is known, from its PEM; none: it is none.
+/// Returns the fingerprint of a PEM certificate, or `None` if the PEM is invalid.
 pub fn fingerprint(pem: &str) -> Option<Fingerprint> {
     CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|certificate| Fingerprint::of(&certificate))
 }

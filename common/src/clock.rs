@@ -1,4 +1,4 @@
-//! Time as an argument: monotonic time that goes on while the machine sleeps, and log time as a follower knows it (S20).
+//! Time values that are passed as arguments: monotonic time that includes suspend, and extrapolated log time (S20).
 
 use std::{
     fmt::Write as _,
@@ -25,7 +25,7 @@ impl MonotonicTime {
         Self(since)
     }
 
-    /// How long after `earlier`; zero if it is not.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub const fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -36,12 +36,12 @@ impl MonotonicTime {
     }
 }
 
-/// An MDM that leads stamps log time only while a quorum has answered something that it sent no longer ago than this. So a leader
-/// that was replaced without hearing of it stamps for this long at most after the first command of its successor: that
-/// command was accepted by a majority, and one of them answers the old leader no more.
+/// The MDM leader issues log-time stamps only while a quorum has acknowledged a message sent within this period. A
+/// deposed leader that is unaware of it therefore stops at most this long after its successor's first command: a
+/// majority accepted that command, and those members reject the old leader.
 ///
-/// Its followers elect another one 0.8 to 1 s after they last heard it, and that one gives servers 3 s to come: a
-/// shorter time would send them away from leaders that are merely slow, a longer one would leave less of the 3 s.
+/// Followers start an election after 0.8 to 1 s of silence, and the new leader gives servers 3 s to reconnect. A
+/// shorter period would drive servers away from a merely slow leader; a longer one would use up more of the 3 s.
 pub const LEADS_UNANSWERED: Duration = Duration::from_secs(1);
 
 /// Milliseconds since 1970 in UTC as RFC 3339.
@@ -74,8 +74,8 @@ pub fn wall_ms() -> u64 {
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Follows the log time of the newest leader and extrapolates it (S20). Never runs backwards; knows nothing before the
-/// first stamp, and then nothing is admitted.
+/// Tracks and extrapolates the newest leader's log time (S20). Never runs backwards. Before the first stamp the time is
+/// unknown and no IO is admitted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogTimeFollower {
     newest: Option<Stamp>,
@@ -89,8 +89,8 @@ struct Stamp {
 }
 
 impl LogTimeFollower {
-    /// Takes a leader's stamp that arrived at `now`. One of an older term is ignored; one that lies behind what this
-    /// follower already counted leaves the count standing, so that time waits for it rather than running back.
+    /// Records a leader's stamp received at `now`. A stamp from an older term is ignored; one behind the extrapolated
+    /// time is raised to that time.
     pub fn observe(&mut self, term: u64, log_time: LogTime, now: MonotonicTime) {
         if self.newest.is_some_and(|stamp| term < stamp.term) {
             return;
@@ -99,7 +99,7 @@ impl LogTimeFollower {
         self.newest = Some(Stamp { term, log_time: log_time.max(reached), at: now });
     }
 
-    /// The newest stamp, or what had been counted when it came if that was more, and when it came.
+    /// Returns the newest stamp (at least the time extrapolated on its arrival) and when it arrived.
     pub fn newest(&self) -> Option<(LogTime, MonotonicTime)> {
         self.newest.map(|stamp| (stamp.log_time, stamp.at))
     }

@@ -69,12 +69,12 @@ pub fn replace(path: &Path, content: &[u8]) -> Result<(), DurableError> {
     replace_as(path, content, File::options().write(true).create(true).truncate(true))
 }
 
-/// The same for what nobody else may read: the file is its owner's alone (0600) from the moment that it exists.
+/// Like [`replace`], for secrets: the file is created with mode 0600.
 ///
 /// # Errors
 /// As [`replace`].
 pub fn replace_private(path: &Path, content: &[u8]) -> Result<(), DurableError> {
-    // One that a crash left may have other rights.
+    // A temporary file left by a crash may have other permissions.
     let _ = fs::remove_file(path.with_extension("tmp"));
     replace_as(path, content, File::options().write(true).create_new(true).mode(0o600))
 }

@@ -1,5 +1,5 @@
-//! Frames over a socket: a reader that cuts them out of large reads without copying, and a writer that sends many with
-//! one system call.
+//! Frame IO on a socket: a reader that splits frames out of large reads without copying, and a writer that batches
+//! frames into one system call.
 
 use std::io::{self, IoSlice};
 
@@ -15,8 +15,8 @@ use crate::telemetry::trace::Context;
 
 /// How much a reader asks for at once: many small frames, or a good part of a large one.
 const READ_SIZE: usize = 128 << 10;
-/// Room below which a fresh buffer is taken: a read of less would cost a system call for little. A buffer for each read
-/// would be worse still, because frames that are still being worked on hold the one before.
+/// The buffer grows when less than this is free, since a smaller read wastes a system call. A new buffer for each read
+/// would be worse, because frames still in use keep the previous one alive.
 const LEAST_READ_SIZE: usize = 16 << 10;
 /// A payload that takes more than one read begins on such a boundary in memory, so that it can go to a disk without a copy.
 const PAGE_SIZE: usize = 4096;
@@ -27,10 +27,10 @@ pub enum FramesError {
     /// The socket failed.
     #[error("connection lost")]
     Io(#[from] io::Error),
-    /// The stream is not, or no longer, what both sides agreed on.
+    /// The stream violates the framing protocol.
     #[error("bad frame")]
     Frame(#[from] FrameError),
-    /// The peer went away inside a frame.
+    /// The peer closed the connection in the middle of a frame.
     #[error("connection closed inside a frame")]
     Truncated,
 }
@@ -42,7 +42,7 @@ pub struct Frame {
     pub header: FrameHeader,
     /// The header as received, for the MAC.
     raw_header: [u8; HEADER_SIZE],
-    /// The span that it works for, if the sender said so.
+    /// The sender's trace context, if any.
     pub trace: Option<Context>,
     /// The encoded message, checksum verified.
     pub body: Bytes,
@@ -59,13 +59,13 @@ impl Frame {
         T::from_bytes(&self.body).map_err(|source| FrameError::BadBody { kind: self.header.kind, source })
     }
 
-    /// Whether the MAC at the end of the body is the session's.
+    /// Returns whether the MAC at the end of the body verifies under the session key.
     pub fn opens(&self, key: &SessionKey) -> bool {
         key.opens(&mac_header(&self.raw_header), &self.body)
     }
 }
 
-/// Cuts frames out of a byte stream.
+/// Reads frames from a byte stream.
 #[derive(Debug)]
 pub struct FrameReader<R> {
     stream: R,
@@ -73,22 +73,22 @@ pub struct FrameReader<R> {
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// Over a stream at a frame's start.
+    /// Creates a reader; `stream` must be at a frame boundary.
     pub fn new(stream: R) -> Self {
         Self { stream, buffer: BytesMut::with_capacity(READ_SIZE) }
     }
 
-    /// Over a stream of which `buffered` was read already.
+    /// Creates a reader that starts with the already read bytes in `buffered`.
     pub const fn with_buffered(stream: R, buffered: BytesMut) -> Self {
         Self { stream, buffer: buffered }
     }
 
-    /// The stream, to write to where it goes both ways.
+    /// Returns the underlying stream, for writing to it.
     pub const fn stream_mut(&mut self) -> &mut R {
         &mut self.stream
     }
 
-    /// Gives the stream back, with what was read of it and not returned.
+    /// Returns the stream and any buffered, unconsumed bytes.
     pub fn into_parts(self) -> (R, BytesMut) {
         (self.stream, self.buffer)
     }
@@ -108,7 +108,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// A frame that is already in the buffer, so that a caller can take all that one read brought before it acts.
+    /// Returns the next buffered frame without reading, so that a caller can process one read as a batch.
     ///
     /// # Errors
     /// [`FramesError::Frame`].
@@ -138,14 +138,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(Some(Frame { header, raw_header, trace, body, payload: frame }))
     }
 
-    /// Room for the next read, which brings at least `missing` bytes sooner or later.
+    /// Reserves buffer space for the next read, and for at least `missing` bytes.
     fn make_room(&mut self, missing: usize) {
         if self.buffer.capacity() - self.buffer.len() < missing.max(LEAST_READ_SIZE) {
             self.buffer.reserve(missing.max(READ_SIZE));
         }
     }
 
-    /// Room for the whole frame that has begun, with its payload at the start of a page.
+    /// Reserves space for the whole current frame, with its payload page-aligned.
     fn make_aligned_room(&mut self, payload_at: usize, total: usize) {
         let padding = |buffer: &BytesMut| buffer.as_ptr().wrapping_add(payload_at).align_offset(PAGE_SIZE);
         if self.buffer.capacity() >= total && padding(&self.buffer) == 0 {
@@ -180,7 +180,7 @@ impl FrameQueue {
         self.push_traced(kind, request_id, None, message, payload);
     }
 
-    /// The same, for a span. Only for peers that speak `frame::TRACES_SINCE`.
+    /// Like [`Self::push`], with a trace context. The peer's protocol version must be at least `frame::TRACES_SINCE`.
     pub fn push_traced(
         &mut self,
         kind: FrameKind,
@@ -213,7 +213,7 @@ impl FrameQueue {
         }
     }
 
-    /// Bytes not sent yet: the caller's bound.
+    /// Returns the number of unsent bytes, which the caller must bound.
     pub const fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }

@@ -1,7 +1,7 @@
-//! How long things took: a histogram that one thread writes and others read, without a lock.
+//! A lock-free latency histogram with one writer and any number of readers.
 //!
-//! Buckets are a quarter of a power of two wide (a reading is at most 25 % too high), from a microsecond to 2^32 of them.
-//! Counters only grow; who wants an interval takes two snapshots and subtracts.
+//! Each power of two from 1 µs to 2^32 µs has four buckets, so a reading is at most 25 % too high. Counters only grow;
+//! subtract two snapshots to measure an interval.
 
 use std::{
     fmt,
@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-/// Of a power of two.
+/// Buckets per power of two.
 const PARTS: u64 = 4;
 const BUCKETS: usize = (33 * PARTS) as usize;
 
-/// See the module.
+/// A latency histogram with logarithmic buckets.
 pub struct Histogram {
     buckets: [AtomicU64; BUCKETS],
     sum_us: AtomicU64,
@@ -36,19 +36,19 @@ impl fmt::Debug for Histogram {
 pub struct Snapshot {
     /// The sum of all that was recorded, in microseconds.
     pub sum_us: u64,
-    /// (at most so many microseconds, how many), rising.
+    /// (upper bound in microseconds, count), in ascending order.
     pub buckets: Vec<(u64, u64)>,
 }
 
 impl Histogram {
-    /// One more that took so long.
+    /// Records one sample.
     pub fn record(&self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).min(u64::from(u32::MAX));
         self.buckets[bucket_of(us)].fetch_add(1, Relaxed);
         self.sum_us.fetch_add(us, Relaxed);
     }
 
-    /// What was recorded until now.
+    /// Returns the current counts.
     pub fn snapshot(&self) -> Snapshot {
         let counts = self.buckets.iter().map(|count| count.load(Relaxed)).enumerate();
         let buckets = counts.filter(|(_, count)| *count > 0).map(|(bucket, count)| (highest_in(bucket), count));
@@ -57,12 +57,12 @@ impl Histogram {
 }
 
 impl Snapshot {
-    /// How many were recorded.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.buckets.iter().map(|(_, count)| count).sum()
     }
 
-    /// The latency, in microseconds, that this part (0 to 1) of all did not exceed; none if there was nothing.
+    /// Returns the latency in microseconds at quantile `part` (0 to 1), or `None` if there are no samples.
     pub fn quantile_us(&self, part: f64) -> Option<u64> {
         let rank = (part.clamp(0.0, 1.0) * self.count() as f64).ceil().max(1.0) as u64;
         let mut seen = 0;
@@ -73,7 +73,7 @@ impl Snapshot {
         found.map(|(most, _)| *most)
     }
 
-    /// What came after `earlier`, a snapshot of the same histogram.
+    /// Returns the samples recorded since `earlier`, a snapshot of the same histogram.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let before = |most: u64| {
@@ -88,7 +88,7 @@ impl Snapshot {
     }
 }
 
-/// Below `PARTS` each number has its own; from there the two bits below the highest one tell the quarter.
+/// Values below `PARTS` get a bucket each; otherwise the two bits after the leading one select the quarter.
 fn bucket_of(us: u64) -> usize {
     if us < PARTS {
         return us as usize;

@@ -1,12 +1,12 @@
-//! What a process says of the machine it runs on, and of itself: for people, nothing depends on it.
+//! Host and process information, for display only.
 //!
-//! Whatever cannot be read is left out: a component that starts must not fail for want of a file in `/proc`.
+//! Unreadable values are omitted: a missing file in `/proc` must not prevent startup.
 
 use std::{fs, thread};
 
 use pflex_proto::pb::{HostInfo, Metric};
 
-/// Bytes of each text; more is cut off.
+/// Strings are truncated to this many bytes.
 const MOST_BYTES: usize = 128;
 
 /// The machine, as Linux describes it.
@@ -23,12 +23,12 @@ pub fn info() -> HostInfo {
     }
 }
 
-/// What the machine is called; nothing if that cannot be read.
+/// Returns the host name, or an empty string if it cannot be read.
 pub fn name() -> String {
     short(&fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default())
 }
 
-/// What this process holds.
+/// The resource usage of this process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Usage {
     /// Memory in use; 0 if that cannot be read.
@@ -37,7 +37,7 @@ pub struct Usage {
     pub threads: u64,
 }
 
-/// What this process holds now.
+/// Returns this process's current resource usage.
 pub fn usage() -> Usage {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     Usage { memory_bytes: kilobytes(&status, "VmRSS:"), threads: number(&status, "Threads:") }

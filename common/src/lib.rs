@@ -1,14 +1,13 @@
-//! What every process has alike, so that components stay apart and still behave the same.
+//! Infrastructure shared by all processes, so that components behave alike without depending on each other.
 //!
-//! Reading order: [`clock`], [`durable`], [`wal`] (what each RocksDB needs to open whole after a power cut),
-//! [`shutdown`], [`telemetry`], [`net`] (every socket goes through it), [`frames`] (the data plane's envelope over a
-//! socket), [`mdm`] (the leader-following client), [`map`] (the cluster map and its watch), [`registration`] (how an
-//! SDS or SDC introduces itself), [`host`] (what a process says of its machine), [`histogram`] (how long things took),
-//! [`tls`] (certificates from files), [`certificate`] (whom the cluster's own certificates name), [`busy_poll`] (when a
-//! thread looks again before it sleeps), [`guards`] (the warnings of all front ends).
+//! Reading order: [`clock`], [`durable`], [`wal`] (RocksDB recovery after a power loss), [`shutdown`], [`telemetry`],
+//! [`net`] (all sockets), [`frames`] (data-plane framing), [`mdm`] (the leader-following client), [`map`] (the cluster
+//! map and its watch), [`registration`] (SDS and SDC registration), [`host`] (host information), [`histogram`]
+//! (latencies), [`tls`] (certificate files), [`certificate`] (identities in certificates), [`busy_poll`] (polling
+//! before sleeping), [`guards`] (warnings shared by all front ends).
 //!
-//! What people write and read: [`input`] (sizes, times and dates), [`text_file`] (files as editors save them), [`escape`] (text
-//! for terminals and spreadsheets).
+//! User input and output: [`input`] (sizes, times and dates), [`text_file`] (files as editors save them), [`escape`]
+//! (text for terminals and spreadsheets).
 
 pub mod busy_poll;
 pub mod certificate;

@@ -6,7 +6,7 @@ pub fn format_size(bytes: u64) -> String {
     if bytes < 1024 {
         return format!("{bytes} B");
     }
-    let unit = (63 - bytes.leading_zeros()) / 10; // 1 for KiB: what of 2^10n fits
+    let unit = (63 - bytes.leading_zeros()) / 10; // the power of 1024: 1 for KiB
     let scale = 1u64 << (10 * unit);
     let (whole, tenth) = (bytes / scale, (u128::from(bytes % scale) * 10 / u128::from(scale)) as u64);
     let name = UNITS[unit as usize - 1];

@@ -1,7 +1,7 @@
 //! TLS from files: a directory with PEM files under the names that qemu, libnbd and nbdkit use for theirs.
 //!
-//! `ca-cert.pem` signs everybody, `server-cert.pem` (with what is between it and the authority) and `server-key.pem` are the
-//! server's own. Files are read once, at the start of the process: a new certificate takes a restart.
+//! `ca-cert.pem` holds the CA; `server-cert.pem` (with any intermediates) and `server-key.pem` are the server's own. A
+//! configuration from [`server`] reads them once; [`crate::net::identity`] can reload the cluster's certificates.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,67 +18,67 @@ use rustls::{
 
 use crate::text_file;
 
-/// Who signs.
+/// The CA certificate file.
 pub const AUTHORITY: &str = "ca-cert.pem";
 /// The server's certificate.
 pub const SERVER_CERTIFICATE: &str = "server-cert.pem";
 /// Its key.
 pub const SERVER_KEY: &str = "server-key.pem";
 
-/// Why there is no TLS.
+/// Failure to load a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file that is not there, or is none.
+    /// A PEM file is missing or malformed.
     #[error("cannot read {path}: {source}")]
     File {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: pem::Error,
     },
     /// A file that cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// A file without what it is for.
+    /// A file contains no certificate.
     #[error("{path} has no certificate")]
     Empty {
-        /// Which.
+        /// The file.
         path: PathBuf,
     },
-    /// A certificate that is no authority's.
+    /// A certificate is not usable as a CA.
     #[error("{path} is of no certificate authority: {source}")]
     Authority {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: rustls::Error,
     },
-    /// The authority cannot be asked about clients.
+    /// The client certificate verifier cannot be built.
     #[error("clients cannot be verified: {0}")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
-    /// Certificate and key do not belong together, or are of a kind that is not known here.
+    /// The certificate and key do not match, or use an unsupported algorithm.
     #[error("the certificate and key in {dir} cannot be used: {source}")]
     Pair {
-        /// Where.
+        /// The certificate directory.
         dir: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: rustls::Error,
     },
 }
 
-/// Whether clients must show a certificate.
+/// The client certificate policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Clients {
-    /// One that the authority signed, or the handshake fails.
+    /// A certificate signed by the CA is required.
     Verified,
-    /// They are asked for one. Who has none is served all the same; who has one of another authority is not.
+    /// A certificate is optional, but one from another CA is rejected.
     Asked,
-    /// They are not asked for one: whoever reaches the port is served, and nobody listens in.
+    /// No certificate is requested: traffic is encrypted, but clients are not authenticated.
     Anyone,
 }
 
@@ -116,7 +116,7 @@ pub fn certified_key(dir: &Path) -> Result<CertifiedKey, TlsError> {
         .map_err(|source| TlsError::Pair { dir: dir.to_owned(), source })
 }
 
-/// Whom the files in `dir` trust.
+/// Loads the trusted CAs from `dir`.
 ///
 /// # Errors
 /// [`TlsError`]; names the file.

@@ -1,4 +1,4 @@
-//! The keys of the clients: they wrap the keys of encrypted volumes, and no server ever sees them.
+//! Client-held wrapping keys for the data keys of encrypted volumes. Servers never see them.
 //!
 //! A key file has one key of 64 hexadecimal digits on each line, and only its owner can read it. The first key wraps new volume
 //! keys; all of them unwrap. Each volume has a key of its own, which the cluster keeps in wrapped form: nonce (12 bytes), the key
@@ -28,35 +28,35 @@ pub const NO_KEY: &str = "this client has no key";
 /// Part of the refusal of a client that lacks the right key.
 const WRONG_KEY: &str = "key was wrapped with another key";
 const CLIENT_KEY_BYTES: usize = 32;
-/// What the wrapped bytes are for: nothing else that this key may ever seal is taken for a volume's key.
+/// Associated data for domain separation: nothing else sealed with this key can pass as a volume key.
 const PURPOSE: &[u8] = b"pflex volume key 1";
 
-/// A volume's own key; gone from memory when it is dropped.
+/// A volume's data key, zeroed on drop.
 pub type VolumeKey = Zeroizing<[u8; VOLUME_KEY_BYTES]>;
 
-/// Why there is no key.
+/// Failure to load, generate or unwrap a key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The file cannot be read.
     #[error("cannot read the key of the clients, {path}: {source}")]
     File {
-        /// Which.
+        /// The key file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Others than its owner can read it.
+    /// The file is accessible to users other than its owner.
     #[error("{path} has mode {mode:o}, so others can read it: `chmod 600 {path}`")]
     Mode {
-        /// Which.
+        /// The key file.
         path: PathBuf,
         /// Its permissions.
         mode: u32,
     },
-    /// It is something else.
+    /// A line is not a valid key, or the file has no key.
     #[error("{path}, line {line}, is no key: one has 64 hexadecimal digits, as `openssl rand -hex 32` makes them")]
     Malformed {
-        /// Which.
+        /// The key file.
         path: PathBuf,
         /// The first wrong line, from 1.
         line: usize,
@@ -67,10 +67,10 @@ pub enum KeyError {
         /// The key file.
         path: PathBuf,
     },
-    /// The volume was encrypted with another one.
+    /// The volume key was wrapped with a different client key.
     #[error("the volume's {WRONG_KEY}")]
     Another,
-    /// The system has no random numbers.
+    /// The system's random number generator failed.
     #[error("no random numbers can be had")]
     Random,
 }

@@ -1,6 +1,6 @@
-//! How a gRPC channel connects: with TLS or in plain text, as the process's identity says at that moment. So a channel that is there
-//! goes over to TLS with its next connection. Tonic's own way knows neither that, nor certificates that are replaced, nor those that
-//! name a process instead of a host.
+//! A gRPC connector that chooses TLS or plaintext for each connection from the process's current identity, so an
+//! existing channel migrates to TLS when it reconnects. tonic's own connector supports neither this, nor certificate
+//! reloading, nor certificates that name a process instead of a host.
 
 use std::{
     io,
@@ -24,7 +24,7 @@ use super::{
     plain::{Carries, Plain},
 };
 
-/// After which the next address of a name is tried as well (RFC 8305 has 250 ms).
+/// Delay before also trying a name's next address (RFC 8305 recommends 250 ms).
 const NEXT_ADDRESS: Duration = Duration::from_millis(250);
 
 /// Connects to one address. `way` supplies the TLS configuration for each connection; `None` means plaintext.
