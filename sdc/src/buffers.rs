@@ -1,8 +1,8 @@
 //! Both directions of a socket: [`Output`] gathers what is to be sent, [`poll_fill`] reads.
 //!
-//! All that is ready at one moment leaves in one `writev`: small things copied together, large ones by reference. A copy
-//! of a few KiB is cheaper than another entry of an I/O vector and the reference count behind it; a copy of a chunk is
-//! not. Reading takes as much as there is into one buffer, off which messages and their payloads are split without a copy.
+//! All pending output is sent in one `writev`: small pieces are copied together, large ones are referenced. Copying a
+//! few KiB is cheaper than another iovec and its reference count; copying a chunk is not. Input is read into one
+//! buffer, from which messages and payloads are split without copying.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -18,12 +18,12 @@ const COPY_LIMIT: usize = 16 << 10;
 /// Entries of one I/O vector; more than a few dozen gain nothing.
 const MAX_SLICES: usize = 32;
 
-/// Room for each read of a socket: 32 writes of 4 KiB at once, and then some.
+/// Buffer space per socket read: more than 32 writes of 4 KiB.
 const READ_SIZE: usize = 256 << 10;
-/// Room below which a fresh buffer is taken: a read of less would cost a system call for little.
+/// The buffer grows when less than this is free, since a smaller read wastes a system call.
 const LEAST_READ_SIZE: usize = 32 << 10;
 
-/// Reads once, with room for the next message, which is `needed` bytes long. How many bytes came; 0 is the end.
+/// Reads once, after reserving space for a message of `needed` bytes. Returns the bytes read; 0 means end of stream.
 pub(crate) fn poll_fill<R: AsyncRead>(
     io: Pin<&mut R>,
     context: &mut Context<'_>,
@@ -49,7 +49,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Bytes that wait.
+    /// Returns the number of queued bytes.
     pub(crate) const fn len(&self) -> usize {
         self.queued
     }
@@ -72,7 +72,7 @@ impl Output {
         self.pieces.push_back(bytes);
     }
 
-    /// Sends until nothing waits or the socket takes no more. Cancel-safe: what was sent is forgotten at once.
+    /// Sends until the queue is empty or the socket would block. Cancel-safe: sent bytes are dequeued at once.
     pub(crate) fn poll_send<W: AsyncWrite>(
         &mut self,
         mut io: Pin<&mut W>,

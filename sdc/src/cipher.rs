@@ -31,14 +31,14 @@ impl fmt::Debug for VolumeCipher {
 }
 
 impl VolumeCipher {
-    /// With the volume's own key.
+    /// Creates a cipher from the volume's data key.
     pub fn new(key: &VolumeKey) -> Self {
         let (data, tweak) = key.split_at(VOLUME_KEY_BYTES / 2);
         let cipher = |half: &[u8]| Aes256::new(GenericArray::from_slice(half));
         Self(Xts128::new(cipher(data), cipher(tweak)))
     }
 
-    /// Refuses what is not made of whole sectors.
+    /// Checks that the range is sector-aligned.
     ///
     /// # Errors
     /// [`IoError::Invalid`]: the client was told the size of a sector when it opened the volume.
@@ -51,20 +51,20 @@ impl VolumeCipher {
         Err(IoError::Invalid(what))
     }
 
-    /// What is to be stored for these bytes.
+    /// Encrypts `data` for storage at `offset`.
     ///
     /// # Errors
     /// See [`check`](Self::check).
     pub fn seal(&self, offset: ByteOffset, data: Bytes) -> Result<Bytes, IoError> {
         self.check(ByteRange { offset, length: ByteCount(data.len() as u64) })?;
-        // The client's request may still be held elsewhere: it is copied unless it is ours alone.
+        // Encrypt in place only if the buffer is not shared; otherwise copy it.
         let mut sealed = data.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         let first = offset.0 / u64::from(SECTOR);
         self.0.encrypt_area(&mut sealed, SECTOR_BYTES, first.into(), get_tweak_default);
         Ok(sealed.freeze())
     }
 
-    /// What was written there, of what is stored.
+    /// Decrypts data read from `offset`.
     pub fn open(&self, offset: ByteOffset, stored: Payload) -> Payload {
         let mut at = offset.0;
         let pieces: Vec<Piece> = stored

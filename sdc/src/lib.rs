@@ -1,7 +1,8 @@
 //! The storage data client: shows volumes of the cluster as NBD exports.
 //!
-//! Reading order: [`block`] (what both halves agree on), [`nbd`] (the front: sockets and protocol), [`engine`] (the back:
-//! splitting, routing, sessions, retries), `buffers` (what both do with sockets), [`daemon`] (the process around them).
+//! Reading order: [`block`] (the interface between front end and engine), [`nbd`] (the front end: sockets and
+//! protocol), [`engine`] (splitting, routing, sessions, retries), `buffers` (socket buffers for both), [`daemon`] (the
+//! process).
 
 pub mod block;
 mod cipher;

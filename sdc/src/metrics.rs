@@ -1,5 +1,5 @@
-//! What a client measures, as the world outside sees it. Volumes count for the management service already (`Statistics` and
-//! `Usage`); here that is read when somebody exports or scrapes, so that IO pays nothing more.
+//! The SDC's exported metrics. They are read from the existing `Statistics` and `Usage` counters at export or scrape
+//! time, so they add no cost to IO.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pflex_common::instruments! {
     SERVERS_UNREACHED: UpDownCounter = "pflex.sdc.server.unreached", "{server}", [];
 }
 
-/// What a volume counts, whether it is mapped still or not.
+/// Publishes a volume's IO counters, whether or not it is still mapped.
 pub(crate) fn volume(readings: &mut Readings<'_>, volume: VolumeId, statistics: &Statistics, writes_in_flight: usize) {
     let id: &dyn fmt::Display = &volume;
     let [_, _, read_bytes, written_bytes] = statistics.counters();
@@ -54,7 +54,7 @@ pub(crate) fn volume(readings: &mut Readings<'_>, volume: VolumeId, statistics: 
     readings.put(&WRITES_ACTIVE, [id], whole(writes_in_flight));
 }
 
-/// What the mapping of a volume counts.
+/// Publishes a mapping's latency and throttling metrics.
 pub(crate) fn mapping(readings: &mut Readings<'_>, volume: VolumeId, usage: &Arc<Usage>) {
     let id: &dyn fmt::Display = &volume;
     readings.put(&IO_DURATION, [id, &"read"], usage.reads.snapshot());
@@ -65,7 +65,7 @@ pub(crate) fn mapping(readings: &mut Readings<'_>, volume: VolumeId, usage: &Arc
     readings.put(&THROTTLED_WAITING, [id], whole(usage.throttle.waiting()));
 }
 
-/// What the whole process counts.
+/// Publishes the process-wide metrics.
 pub(crate) fn process(readings: &mut Readings<'_>, connections: usize, unreached: usize) {
     readings.put(&CONNECTIONS, [], whole(connections));
     readings.put(&SERVERS_UNREACHED, [], whole(unreached));

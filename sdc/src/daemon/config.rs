@@ -8,7 +8,7 @@ use pflex_common::net::{Endpoint, Port, Written, ports};
 use pflex_common::registration::{is_legal_name, quoted};
 use serde::{Deserialize, Serialize};
 
-/// As written. Only `mdm` has no default: everything else comes from the discovery registry.
+/// The configuration file before validation. Only `mdm` and `data_dir` are required.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
@@ -44,37 +44,37 @@ pub struct ConfigFile {
     /// Management plane.
     #[serde(default = "default_management")]
     pub management: Endpoint,
-    /// Where the NBD port listens, if not at the address that others are told.
+    /// The NBD listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_nbd: Option<Endpoint>,
-    /// Where the control plane listens, if not at the address that others are told.
+    /// The control-plane listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_control: Option<Endpoint>,
-    /// Where the management plane listens, if not at the address that others are told.
+    /// The management-plane listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_management: Option<Endpoint>,
     /// An IO that could not be done in this many seconds fails with EIO.
     #[serde(default = "default_io_deadline_s")]
     pub io_deadline_s: u64,
-    /// A write for which its pool has no room waits this many seconds for some, then it fails with ENOSPC. 0: it fails at once.
+    /// Seconds that a write to a full pool waits for free space before failing with ENOSPC; 0 fails at once.
     #[serde(default = "default_full_wait_s")]
     pub full_wait_s: u64,
     /// Threads of block IO; 0 is a half of the processors, 4 at most.
     #[serde(default)]
     pub data_threads: usize,
-    /// How long, in microseconds, a thread of block IO looks for the next request of a client before it sleeps. 0 is never:
-    /// that saves processor time, and costs a wake-up for each request at depth 1.
+    /// Microseconds that an IO thread busy-polls for a client's next request before sleeping. 0 disables polling, which
+    /// saves CPU time but costs a wake-up per request at queue depth 1.
     #[serde(default = "default_busy_poll_us")]
     pub busy_poll_us: u64,
 }
 
-/// TLS for NBD: what comes by TCP must speak it (FORCEDTLS of the protocol document).
+/// TLS for NBD, mandatory for TCP clients (FORCEDTLS in the NBD specification).
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct NbdTls {
     /// A directory with `ca-cert.pem`, `server-cert.pem` and `server-key.pem`.
     pub certificates: PathBuf,
-    /// Whether clients must show a certificate that the authority signed. If not, whoever reaches the port is served.
+    /// Whether clients must present a certificate signed by the CA. If not, clients are unauthenticated.
     #[serde(default = "default_verify_clients")]
     pub verify_clients: bool,
 }
@@ -111,14 +111,14 @@ const fn default_busy_poll_us() -> u64 {
     BUSY_POLL_US
 }
 
-/// The most threads that are taken without being asked for.
+/// Upper limit of the default thread count.
 const MOST_THREADS_UNASKED: usize = 4;
-/// The most that can be asked for.
+/// Upper limit of `data_threads`.
 const MOST_THREADS: usize = 64;
 /// The longest path of a unix socket on Linux.
 const MOST_SOCKET_PATH: usize = 107;
 
-/// As checked.
+/// The validated SDC configuration.
 #[derive(Clone, Debug)]
 pub struct SdcConfig {
     /// The name it registers with.
@@ -133,7 +133,7 @@ pub struct SdcConfig {
     pub nbd_socket: Option<PathBuf>,
     /// TLS on the TCP port.
     pub nbd_tls: Option<NbdTls>,
-    /// The key of the clients.
+    /// The file with the keys that wrap volume keys.
     pub volume_key_file: Option<PathBuf>,
     /// Whether the TCP port serves only the user who runs this process, and root.
     pub nbd_own_user_only: bool,
@@ -143,36 +143,36 @@ pub struct SdcConfig {
     pub management: Port,
     /// When an IO fails with EIO.
     pub io_deadline: Duration,
-    /// How long a write waits for room in its pool.
+    /// How long a write to a full pool waits for free space.
     pub full_wait: Duration,
     /// Threads of block IO; at least one.
     pub data_threads: usize,
-    /// How long a client's next request is looked for before its task sleeps.
+    /// How long to busy-poll for a client's next request.
     pub busy_poll: Duration,
 }
 
-/// What is wrong with a configuration: what, which, and what to do.
+/// An invalid configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// Nobody to ask.
+    /// No MDM is listed.
     #[error("`mdm` is empty; give at least one HOST:PORT")]
     NoMdm,
-    /// A name that cannot be one.
+    /// The name is invalid.
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
-    /// No time at all.
+    /// The IO deadline is zero.
     #[error("`io_deadline_s` is 0; give at least 1")]
     NoDeadline,
-    /// More threads than make sense.
+    /// `data_threads` is too large.
     #[error("`data_threads` is {0}; at most {MOST_THREADS}")]
     Threads(usize),
-    /// A thread that never sleeps.
+    /// `busy_poll_us` is too large.
     #[error("`busy_poll_us` is {0}; at most {MOST_BUSY_POLL_US}")]
     BusyPoll(u64),
-    /// A path that no socket can have.
+    /// The unix socket path is too long.
     #[error("`nbd_socket` has {0} bytes; a unix socket's path has at most {MOST_SOCKET_PATH}")]
     SocketPath(usize),
-    /// Volumes for everybody who reaches the port.
+    /// NBD would be exposed to other hosts without TLS, although `nbd_require_tls` is set.
     #[error(
         "`nbd_tls` is missing, and other hosts reach NBD at {0}; set it, or set `nbd_require_tls = false` on a network that you trust"
     )]
@@ -180,8 +180,8 @@ pub enum ConfigError {
 }
 
 impl ConfigFile {
-    /// For an SDC inside an application. It serves no NBD, and leaves the default ports to the daemon of its host: the system
-    /// chooses others.
+    /// Adapts the configuration for an embedded SDC: no NBD, and ephemeral ports in place of the defaults, which are
+    /// left to the host's daemon.
     #[must_use]
     pub fn embedded(mut self) -> Self {
         let ports = [&mut self.control, &mut self.management].into_iter();
@@ -193,7 +193,7 @@ impl ConfigFile {
         Self { nbd: default_nbd(), listen_nbd: None, nbd_socket: None, nbd_tls: None, ..self }
     }
 
-    /// Checks it.
+    /// Validates the configuration.
     ///
     /// # Errors
     /// See [`ConfigError`].

@@ -9,10 +9,10 @@ use tokio::runtime::{Handle, Runtime};
 
 use super::SdcError;
 
-/// See the module.
+/// The tokio runtime that runs block IO.
 pub(super) struct DataPlane {
     handle: Handle,
-    /// None where the runtime is that of an application.
+    /// `None` if the embedding application owns the runtime.
     owned: Option<Runtime>,
 }
 
@@ -44,7 +44,7 @@ impl DataPlane {
         Ok(listening.await.expect("binding does not panic")?)
     }
 
-    /// A socket file that nobody listens on is left from a crash and replaced.
+    /// Binds a unix socket, replacing a stale socket file left by a crash.
     pub(super) fn listen_unix(&self, path: PathBuf) -> Result<UnixListener, SdcError> {
         if std::os::unix::net::UnixStream::connect(&path)
             .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
@@ -57,7 +57,7 @@ impl DataPlane {
 
 impl Drop for DataPlane {
     fn drop(&mut self) {
-        // Requests were drained; what still runs waits for a cluster that may never answer.
+        // Requests are already drained; remaining tasks may be waiting for an unreachable cluster.
         if let Some(runtime) = self.owned.take() {
             runtime.shutdown_background();
         }

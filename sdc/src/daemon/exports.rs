@@ -22,7 +22,7 @@ use crate::engine::metered::{MeteredBackend, Usage};
 use crate::engine::plan::Layout;
 use crate::engine::{Engine, TokenKeeper, VolumeSpec};
 
-/// How long a name that is not there is waited for: the map reaches this client a moment after `volume map` has returned.
+/// How long to wait for an unknown export name: the map reaches this client shortly after `volume map` returns.
 const NAME_GRACE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ struct Mapped {
     info: ExportInfo,
     epoch: VolumeEpoch,
     limits: Limits,
-    /// Limits and times, as long as it is mapped.
+    /// Throttle and latency statistics, kept for the lifetime of the mapping.
     usage: Arc<Usage>,
     /// Cancelled when it is no longer mapped.
     ended: CancellationToken,
@@ -46,7 +46,7 @@ pub struct MappedVolumes {
     keeper: Arc<TokenKeeper>,
     sdc: SdcId,
     volumes: RwLock<BTreeMap<String, Mapped>>,
-    /// The map they are from: what is the same in the next one is not looked at again.
+    /// The last map applied, used to skip unchanged entries in the next one.
     followed: Mutex<ClusterMap>,
     changes: watch::Sender<u64>,
     /// Unwraps the keys of encrypted volumes.
@@ -68,7 +68,7 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
 }
 
 impl MappedVolumes {
-    /// No volumes yet.
+    /// Creates an empty set of volumes.
     pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, keys: Keys) -> Self {
         Self {
             engine,
@@ -81,16 +81,16 @@ impl MappedVolumes {
         }
     }
 
-    /// The engine behind them.
+    /// Returns the IO engine.
     pub const fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
 
-    /// Takes a map: routes first, so that a volume that appears can be used.
+    /// Applies a map. Routes are updated first, so that a new volume is usable at once.
     pub fn follow(&self, map: Option<&ClusterMap>) {
         let Some(map) = map else { return };
         let mut followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
-        // S19: a restored cluster lacks volumes until the catalogs have come. The exports stay, and their IO waits.
+        // S19: a restored cluster lacks volumes until the SDS catalogs are merged. Keep the exports; their IO waits.
         let keeps_exports = map.recovering && !self.read().is_empty();
         let listed = if keeps_exports { &*followed } else { map };
         let map = &ClusterMap { volumes: listed.volumes.clone(), pools: listed.pools.clone(), ..map.clone() };
@@ -112,7 +112,7 @@ impl MappedVolumes {
             let auth = self.keeper.auth(new.spec.id);
             let known = known.get(&new.spec.id);
             if let Some(known) = known {
-                // Its connections go on, whatever else changed.
+                // Existing connections survive any other change.
                 new.ended = known.ended.clone();
                 new.usage = Arc::clone(&known.usage);
             }
@@ -120,8 +120,8 @@ impl MappedVolumes {
             if known.is_none() {
                 info!(volume = new.spec.name, size = new.info.size.0, read_only = new.info.read_only, "volume mapped");
             }
-            // A raised epoch voids the token (S20), and one from before the volume grew, or could be written, does not cover
-            // what is new: another one is asked for before an IO is refused.
+            // A higher epoch invalidates the token (S20), and an old token does not cover a new size or access mode.
+            // Request a new token before any IO is refused.
             let covers = |known: &Mapped| {
                 let (before, now) = (&known.info, &new.info);
                 known.epoch == new.epoch && (before.size, before.read_only) == (now.size, now.read_only)
@@ -129,7 +129,8 @@ impl MappedVolumes {
             if known.is_some_and(|known| !covers(known)) {
                 drop(auth.want_newer(auth.version()));
             }
-            // Counted from now on, opened or not; one that is open follows its new name or place.
+            // Create the engine volume now, so that it has statistics before it is opened; an open one gets the new
+            // name or layout.
             if known.is_none_or(|known| known.spec != new.spec) {
                 self.engine.volume(new.spec.clone(), &auth);
             }
@@ -146,7 +147,7 @@ impl MappedVolumes {
                 volume.close();
             }
             old.ended.cancel();
-            // What is held back is refused like the rest, not kept.
+            // Release throttled requests so that they fail like the others.
             old.usage.throttle.set(Limits::default());
             self.engine.forget(old.spec.id);
             self.keeper.forget(old.spec.id);
@@ -154,7 +155,7 @@ impl MappedVolumes {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// The volumes that are mapped here now; those that did not change since `before` are as they were.
+    /// Returns the volumes mapped to this client in `map`, reusing entries that are unchanged since `before`.
     fn present(&self, before: &ClusterMap, map: &ClusterMap) -> BTreeMap<String, Mapped> {
         let mapped = |volume: &VolumeInfo| self.mapped(map, volume).map(|mapped| (mapped.spec.name.clone(), mapped));
         if !map.pools.is_same(&before.pools) {
@@ -186,7 +187,7 @@ impl MappedVolumes {
         Some(Mapped { spec, info, epoch, limits, usage, ended, wrapped_key })
     }
 
-    /// How each volume may be used and is, by its id; whether it is read-only.
+    /// Returns each volume's throttle and statistics, and whether it is read-only.
     pub(super) fn usage(&self) -> HashMap<VolumeId, (Arc<Usage>, bool)> {
         let volumes = self.read();
         volumes.values().map(|one| (one.spec.id, (Arc::clone(&one.usage), one.info.read_only))).collect()
@@ -209,7 +210,7 @@ impl MappedVolumes {
         while self.locked() == *known && changes.changed().await.is_ok() {}
     }
 
-    /// The volume that a name speaks of.
+    /// Finds a volume by name. The empty name selects the only volume, if exactly one is mapped.
     fn find(&self, name: &str) -> Option<Mapped> {
         let volumes = self.read();
         match name {
@@ -218,7 +219,7 @@ impl MappedVolumes {
         }
     }
 
-    /// Why a name is no export. Of the snapshots of a volume only who has that volume learns more.
+    /// Builds the error for an unknown export. Snapshot details are revealed only if the parent volume is mapped here.
     fn not_exported(&self, name: &str) -> OpenError {
         let Some((volume, snapshot)) = name.split_once('@').filter(|(volume, _)| self.read().contains_key(*volume))
         else {
@@ -235,7 +236,7 @@ impl MappedVolumes {
         self.followed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What an encrypted volume is read and written with.
+    /// Returns the volume's cipher, or `None` if it is unencrypted.
     async fn cipher(&self, mapped: &Mapped) -> Result<Option<VolumeCipher>, OpenError> {
         if mapped.wrapped_key.is_empty() {
             return Ok(None);
@@ -280,7 +281,7 @@ impl Exports for MappedVolumes {
         let auth = self.keeper.auth(mapped.spec.id);
         let (id, volume) = (mapped.spec.id, self.engine.volume(mapped.spec, &auth));
         if mapped.ended.is_cancelled() {
-            // Unmapped in the same moment: what was just made again must not stay.
+            // The volume was unmapped concurrently: remove the state that was just recreated.
             self.engine.forget(id);
             self.keeper.forget(id);
             return Err(OpenError::Unknown { name: name.to_owned() });
@@ -290,7 +291,8 @@ impl Exports for MappedVolumes {
         Ok(Export { info: mapped.info, backend, ended })
     }
 
-    /// By `id:N`, by the part of its name after the `@` if it is of the same volume, or by its whole name.
+    /// Resolves a base snapshot in the export's tree by `id:N`, by its short name within the same volume, or by its
+    /// full name.
     fn base(&self, export: &ExportInfo, snapshot: &str) -> Option<VolumeId> {
         let (map, tree) = (self.map(), self.find(&export.name)?.spec.layout.vtree);
         let volume = export.name.rsplit_once('@').map_or(export.name.as_str(), |(volume, _)| volume);

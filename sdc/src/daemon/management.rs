@@ -30,14 +30,14 @@ use crate::engine::metered::Usage;
 use crate::metrics;
 use crate::nbd::NbdServer;
 
-/// A reporter that says "not serving" until told otherwise, and its service.
+/// Returns a gRPC health reporter, initially "not serving", and its service.
 pub(super) async fn health() -> (HealthReporter, HealthServer<impl Health>) {
     let (reporter, service) = tonic_health::server::health_reporter();
     reporter.set_service_status("", tonic_health::ServingStatus::NotServing).await;
     (reporter, service)
 }
 
-/// From now on clients are served.
+/// Sets the health status to "serving".
 pub(super) async fn serving(reporter: &HealthReporter) {
     reporter.set_service_status("", tonic_health::ServingStatus::Serving).await;
 }
@@ -54,7 +54,7 @@ pub(super) async fn serve_health(listener: TcpListener, health: HealthServer<imp
     }
 }
 
-/// Serves health, counters and reflection, on the management plane, and pages to those who speak plain HTTP.
+/// Serves health, counters, reflection and the HTTP pages on the management plane.
 pub(super) async fn serve(
     listener: TcpListener,
     health: HealthServer<impl Health>,
@@ -79,7 +79,7 @@ pub(super) async fn serve(
     }
 }
 
-/// What `GET /health` says: whether an MDM was heard, and whether every server that IO needs is reached.
+/// Builds the `GET /health` result: whether the SDC has registered, and whether every SDS that IO needs is reachable.
 fn wellbeing(resumed: bool, missing: &Missing) -> Wellbeing {
     let cluster =
         if resumed { "no MDM has answered since the start; going on with what was kept" } else { "registered" };
@@ -93,7 +93,7 @@ fn wellbeing(resumed: bool, missing: &Missing) -> Wellbeing {
     Wellbeing::default().check("cluster", !resumed, cluster).check("servers", missing.is_empty(), servers)
 }
 
-/// What is told.
+/// The management service and the state that it reports.
 pub(super) struct Management {
     pub(super) volumes: Arc<MappedVolumes>,
     pub(super) nbd: NbdServer<MappedVolumes>,

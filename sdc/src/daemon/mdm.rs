@@ -1,4 +1,4 @@
-//! What an SDC says to the MDM: registration, tokens, health.
+//! The SDC's requests to the MDM: registration, tokens and health reports.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ use crate::engine::{Engine, Identity};
 const TOKEN_PATIENCE: Patience = Patience::within(Duration::from_secs(5));
 /// Between two health reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// After one that was not delivered.
+/// Retry interval after a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Volumes with waiting IO in one report. The report stays small, so that it passes a link that drops large packets.
 const MAX_WAITING: usize = 4;
@@ -71,14 +71,14 @@ impl Addresses {
     }
 }
 
-/// What registration gives.
+/// The ids assigned by registration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Registered {
     pub(super) cluster: ClusterId,
     pub(super) sdc: SdcId,
 }
 
-/// Registers, for as long as it takes. Only what no waiting can cure is an error.
+/// Registers with the MDM, retrying indefinitely. Only permanent failures are returned.
 pub(super) async fn register(
     client: &MdmClient,
     config: &SdcConfig,
@@ -96,9 +96,9 @@ pub(super) async fn register(
     Ok(Registered { cluster, sdc: SdcId(reply.id) })
 }
 
-/// Asks the MDMs who this client is, until they answer; nothing is registered by that.
+/// Probes the MDMs with an identity query until one answers, without registering.
 pub(super) async fn introduce(client: &MdmClient, config: &SdcConfig, state: &State) {
-    // A refusal is an answer: the registration will hear it too.
+    // A refusal also proves that an MDM is up; registration will report it.
     let _ = registration::register(client, state.cluster(), state.generation(), introduction(config)).await;
 }
 
@@ -151,9 +151,9 @@ fn request(config: &SdcConfig, state: &State, process: ProcessId, addresses: &Ad
     }
 }
 
-/// Registers again with each newer generation of the cluster: after a restore from backup it gives no tokens to anybody
-/// who has not (S19). One that went on without the MDMs (`resumed`) registers first of all. Ends with `shutdown`, and with
-/// what no waiting can cure.
+/// Re-registers at each new cluster generation, since a restored cluster issues tokens only to clients that have done
+/// so (S19). A process that started without the MDMs (`resumed`) registers immediately. Ends on `shutdown` or a
+/// permanent failure.
 pub(super) struct Registrations {
     pub(super) client: MdmClient,
     pub(super) config: SdcConfig,
@@ -166,7 +166,7 @@ pub(super) struct Registrations {
 }
 
 impl Registrations {
-    /// Returns what locks the directory: the next process must not begin before this one has ended.
+    /// Runs the loop, then returns the state so that the caller holds the directory lock until the process ends.
     pub(super) async fn follow(mut self, mut watcher: map::Watcher, shutdown: Shutdown) -> State {
         loop {
             if !self.resumed.load(Ordering::Relaxed) {
@@ -222,7 +222,8 @@ pub(super) struct LeaderTokens {
 }
 
 impl LeaderTokens {
-    /// Declares `takeover` when tokens go to another process of this client (S9); what comes is kept.
+    /// Creates a token source that caches issued tokens and signals `takeover` if another process of this SDC
+    /// supersedes this one (S9).
     pub(super) const fn new(client: MdmClient, identity: Identity, takeover: Takeover, keeping: Arc<Keeping>) -> Self {
         Self { client, identity, takeover, keeping }
     }
@@ -243,7 +244,7 @@ impl LeaderTokens {
             async move { TokensClient::new(connection).issue(request).await }
         };
         let reply = self.client.write(TOKEN_PATIENCE, call).await.inspect_err(|error| {
-            // A command in the log was refused: that is a verdict.
+            // The refusal went through the Raft log, so it is authoritative.
             if error.reason() == Some(Reason::StaleEpoch) {
                 self.takeover.declare(error.to_string());
             }
@@ -287,7 +288,7 @@ impl TokenSource for LeaderTokens {
     }
 }
 
-/// What reports are made of.
+/// The inputs of the health reporter.
 pub(super) struct Reporting {
     pub(super) client: MdmClient,
     pub(super) identity: Identity,
@@ -298,11 +299,12 @@ pub(super) struct Reporting {
 }
 
 impl Reporting {
-    /// Reports health until `shutdown`: in turn, and at once when the missing servers or the missing volume keys change.
+    /// Reports health until `shutdown`: periodically, and immediately when the unreachable servers or missing volume
+    /// keys change.
     pub(super) async fn run(mut self, shutdown: Shutdown) {
-        // An older leader does not say how often it wants one.
+        // Older leaders do not specify a report interval.
         let mut next = Duration::ZERO;
-        // Only what a leader asked for: who promises more than it then does is taken for silent.
+        // Promise only an interval that the leader requested: a client that misses its promise is considered silent.
         let mut promised_ms = 0;
         let mut locked = BTreeMap::new();
         loop {
@@ -338,7 +340,7 @@ impl Reporting {
                 }),
             };
             let call = |connection| {
-                // When it is sent: it may wait for a leader before.
+                // Computed per attempt, since the report may have waited for a leader.
                 let report = HealthReport { wall_ms: wall_ms(), unreached: reach::report(&missing), ..report.clone() };
                 async move { LivenessClient::new(connection).report(report).await }
             };
@@ -354,7 +356,7 @@ impl Reporting {
     }
 }
 
-/// How soon the next one is sent. IO does not depend on reports: a lost one is worth no more than a line for those who look.
+/// Returns the delay until the next report. IO does not depend on reports, so a failure is only logged at debug level.
 fn note(outcome: Result<pb::HealthReportReply, MdmError>) -> Duration {
     match outcome {
         Ok(reply) if reply.next_ms > 0 => Duration::from_millis(reply.next_ms).min(REPORT_INTERVAL),

@@ -4,9 +4,9 @@
 //! counter is raised and synced before anything else (S9), ports are taken before the cluster is asked for anything, and
 //! clients are served once the first map is there.
 //!
-//! At the end clients come first: what runs is finished and what is in memory flushed, and until then map and tokens go on,
-//! because either may take a primary that has moved or a token that must be renewed. Whatever asks for the end (a signal,
-//! another process of this client, a registration that is refused) takes this way.
+//! At shutdown, in-flight requests are drained and unflushed writes are flushed first. The map watch and token renewal
+//! run until then, because a primary may move or a token may expire. Every cause of shutdown (a signal, takeover by
+//! another process, a refused registration) follows this order.
 
 mod config;
 mod data_plane;
@@ -34,28 +34,28 @@ pub use config::{ConfigError, ConfigFile, NbdTls, SdcConfig};
 pub use exports::MappedVolumes;
 pub use state::StateError;
 
-/// Why the SDC does not run.
+/// A fatal SDC error.
 #[derive(Debug, thiserror::Error)]
 pub enum SdcError {
-    /// Its own files.
+    /// The data directory cannot be used.
     #[error(transparent)]
     State(#[from] StateError),
-    /// A port.
+    /// A TCP port cannot be bound.
     #[error(transparent)]
     Listen(#[from] net::ListenError),
-    /// The unix socket.
+    /// The unix socket cannot be bound.
     #[error("cannot listen on unix socket {path}")]
     Socket {
-        /// Which.
+        /// The socket path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Its certificates.
+    /// The NBD certificates cannot be loaded.
     #[error("no TLS for NBD: {0}")]
     Tls(#[from] TlsError),
-    /// The runtime of the data plane.
+    /// The data-plane runtime cannot be started.
     #[error("cannot start the data-plane threads")]
     Threads(#[source] io::Error),
     /// The MDMs belong to another cluster than this client's data directory.
@@ -69,26 +69,26 @@ pub enum SdcError {
         ours: ClusterId,
         /// The configured MDMs.
         members: String,
-        /// Their cluster, or what they say.
+        /// The MDMs' cluster id, or their error message.
         theirs: String,
     },
-    /// There is no key for encrypted volumes where the configuration says.
+    /// The configured volume key file cannot be loaded.
     #[error(transparent)]
     VolumeKey(#[from] pflex_common::volume_key::KeyError),
-    /// The MDM refuses this client for good.
+    /// The MDM permanently refuses this client.
     #[error("the MDM refuses SDC {name}: {why}")]
     Refused {
-        /// Its name.
+        /// The SDC's name.
         name: String,
-        /// What the MDM says.
+        /// The MDM's reason.
         why: String,
     },
     /// Another process of this SDC has registered, and tokens go to that one (S9).
     #[error("SDC {name} runs elsewhere: {why}; this process ends")]
     Superseded {
-        /// Its name.
+        /// The SDC's name.
         name: String,
-        /// What the MDM says.
+        /// The MDM's reason.
         why: String,
     },
 }
@@ -106,9 +106,9 @@ pub fn run(config: SdcConfig, shutdown: Shutdown) -> BoxFuture<'static, Result<(
 /// What an SDC inside an application's process has in place of data threads and NBD.
 #[derive(Debug)]
 pub struct Embedding {
-    /// Where block IO runs. Somebody must drive it until the SDC has ended.
+    /// The runtime for block IO. The application must drive it until the SDC has stopped.
     pub data: tokio::runtime::Handle,
-    /// Gets the volumes once the first map is there.
+    /// Receives the volumes once the first map has arrived.
     pub ready: tokio::sync::oneshot::Sender<Arc<MappedVolumes>>,
 }
 

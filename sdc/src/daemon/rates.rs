@@ -1,4 +1,4 @@
-//! How much the volumes do in a second: their counters are looked at once a second and kept for ten.
+//! Per-volume IO rates, from counters sampled once a second over a ten-second window.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,21 +11,21 @@ use tokio::time::Instant;
 use super::MappedVolumes;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// Looks that are kept: the rates are those of the time between the first and now.
+/// Number of samples kept. Rates cover the time since the oldest.
 const KEPT: usize = 10;
 
 /// Counters of a volume: reads, writes, bytes read, bytes written.
 pub(super) type Counters = [u64; 4];
 
-/// What was seen at one look.
+/// One sample of all volumes' counters.
 type Look = (Instant, HashMap<VolumeId, Counters>);
 
-/// What was seen.
+/// The recent samples. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rates(Arc<Mutex<VecDeque<Look>>>);
 
 impl Rates {
-    /// Looks until `shutdown`.
+    /// Samples the counters until `shutdown`.
     pub(super) async fn follow(self, volumes: Arc<MappedVolumes>, shutdown: Shutdown) {
         let mut period = tokio::time::interval(PERIOD);
         loop {
@@ -47,7 +47,8 @@ impl Rates {
         looks.push_back((now, seen));
     }
 
-    /// What a second of a volume is, whose counters are these now. One that was not there yet began with nothing.
+    /// Returns a volume's per-second rates given its current counters. A volume absent from the oldest sample starts at
+    /// zero.
     pub(super) fn of(&self, volume: VolumeId, counters: Counters, now: Instant) -> [f64; 4] {
         let looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((began, seen)) = looks.front() else { return [0.0; 4] };

@@ -1,8 +1,9 @@
-//! Servers that this client does not reach while the cluster has them in service.
+//! Detects SDSs that the cluster considers up but this client cannot reach.
 //!
-//! Nobody else can know: such a server answers the MDM and its peers. So when IO waits for one it is tried, with a connection
-//! of its own; what does not answer is told to the MDM, which names it to people and has other copies lead, and is tried on
-//! until it answers. Servers that IO does not need are not tried: a client of a large cluster would do nothing else.
+//! Only the client can notice this, since such a server still answers the MDM and its peers. When IO stalls on a
+//! server, it is probed on a separate connection. A failure is reported to the MDM, which alerts operators and moves
+//! primaries to other replicas; probing continues until the server answers. Servers that IO does not need are not
+//! probed, which would be too costly in a large cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,15 +21,15 @@ use tracing::{info, warn};
 use crate::engine::Engine;
 use crate::engine::waits::Waited;
 
-/// Between two looks.
+/// Interval between checks for stalled IO.
 const LOOK: Duration = Duration::from_millis(500);
-/// IO that has waited so long for a server has it tried.
+/// A server is probed once IO has waited this long for it.
 const LONG: Duration = Duration::from_secs(1);
-/// A server that has answered is not tried again for so long: what waits there waits for something else.
+/// A server that answered is not probed again for this long; its IO is stalled for another reason.
 const ANSWERED: Duration = Duration::from_secs(5);
-/// Servers tried at the same time.
+/// Maximum number of concurrent probes.
 const AT_ONCE: usize = 16;
-/// Servers and volumes that are told of; an MDM takes no more.
+/// Maximum number of servers, and of volumes per server, in a report; the MDM accepts no more.
 const MOST_TOLD: usize = 64;
 
 /// A server that does not answer this client.
@@ -37,14 +38,14 @@ pub(super) struct Unreached {
     device: DeviceId,
     since: Instant,
     why: String,
-    /// Whose IO waits there now.
+    /// The volumes whose IO is waiting for this server.
     volumes: Vec<VolumeId>,
 }
 
-/// All of them.
+/// The unreachable servers.
 pub(super) type Missing = BTreeMap<SdsId, Unreached>;
 
-/// For the MDM, as of now.
+/// Converts the unreachable servers for a health report.
 pub(super) fn report(missing: &Missing) -> Vec<pb::UnreachedSds> {
     let one = |(sds, unreached): (&SdsId, &Unreached)| pb::UnreachedSds {
         sds_id: sds.0,
@@ -55,7 +56,7 @@ pub(super) fn report(missing: &Missing) -> Vec<pb::UnreachedSds> {
     missing.iter().take(MOST_TOLD).map(one).collect()
 }
 
-/// Looks until `shutdown`, and publishes what is missing.
+/// Probes until `shutdown`, publishing the unreachable servers.
 pub(super) async fn follow(engine: Arc<Engine>, map: Watcher, missing: watch::Sender<Missing>, shutdown: Shutdown) {
     let work = async {
         let mut looks = tokio::time::interval(LOOK);
@@ -86,16 +87,16 @@ pub(super) async fn follow(engine: Arc<Engine>, map: Watcher, missing: watch::Se
     }
 }
 
-/// A server to be tried.
+/// A server to probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Suspect {
     device: DeviceId,
     since: Instant,
-    /// Whose IO waits there.
+    /// The volumes whose IO is waiting for this server.
     volumes: Vec<VolumeId>,
 }
 
-/// What is known. No I/O.
+/// The probe results so far. Performs no IO.
 #[derive(Debug, Default)]
 struct Sight {
     missing: Missing,
@@ -103,9 +104,9 @@ struct Sight {
 }
 
 impl Sight {
-    /// Which servers to try now: those that IO has waited long for, and those that did not answer before.
+    /// Returns the servers to probe: those with stalled IO and those already unreachable.
     fn suspects(&mut self, waits: &[Waited], map: &ClusterMap, now: Instant) -> BTreeMap<SdsId, Suspect> {
-        // A lost server is the MDM's business, which knows it already.
+        // Skip servers that the MDM already knows are down.
         let serves = |sds: &SdsId| map.sds.get(sds).is_some_and(|sds| sds.alive);
         self.missing.retain(|sds, _| serves(sds));
         self.answered.retain(|_, at| now.saturating_duration_since(*at) < ANSWERED);
@@ -128,7 +129,7 @@ impl Sight {
         suspects
     }
 
-    /// What came of it.
+    /// Records the result of a probe.
     fn tried(&mut self, sds: SdsId, outcome: Result<(), String>, suspect: Suspect, now: Instant) {
         match outcome {
             Ok(()) => {
@@ -185,7 +186,7 @@ mod tests {
         let told = &sight.missing[&SdsId(1)];
         assert_eq!((told.since, told.why.as_str(), &told.volumes[..]), (at(0), "no answer", &[VolumeId(7)][..]));
 
-        // Its groups are led by others: nothing waits there, and it is tried on.
+        // Its primaries have moved, so no IO waits for it, but it is still probed.
         let suspects = sight.suspects(&[], &both, at(9));
         assert_eq!(suspects[&SdsId(1)].since, at(0));
         assert!(sight.missing[&SdsId(1)].volumes.is_empty());

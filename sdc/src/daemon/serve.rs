@@ -1,5 +1,5 @@
-//! The life of the process, phase by phase: it takes its ports, becomes somebody in the cluster, follows the cluster, serves
-//! applications, and ends in the order that its module describes.
+//! The SDC process lifecycle: bind ports, register, watch the map, serve applications, and shut down in the order
+//! described in the parent module.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -31,11 +31,11 @@ use crate::nbd::{NbdServer, ServerLimits};
 
 /// How long running requests may take to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
-/// How long an MDM has to answer a process that could go on without. Longer than most elections.
+/// How long to wait for an MDM before starting from the cache. Longer than most elections.
 const RESUME_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutdown: Shutdown) -> Result<(), SdcError> {
-    // Its own, because a process that is superseded stops by itself.
+    // A child token, because a superseded process shuts itself down.
     let shutdown = shutdown.child_token();
     telemetry::describe(telemetry::INSTANCE, &config.name);
     // Cancelled when no IO is left, and by every return.
@@ -129,10 +129,10 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
         shutdown.cancelled().await;
     }
     for task in serving {
-        // A task that panicked has said so; the others still end in order.
+        // A panic is already logged; continue the orderly shutdown.
         let _ = task.await;
     }
-    // Nobody writes any more. What cannot be flushed now is owed by the next process (S14).
+    // All writers have stopped. The next process inherits any writes that cannot be flushed now (S14).
     let engine = Arc::clone(volumes.engine());
     let settled = data.runtime().spawn(async move { tokio::time::timeout(DRAIN, engine.settle()).await });
     let _ = settled.await;
@@ -153,7 +153,7 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
     Ok(())
 }
 
-/// The ports of the process. They are taken before the cluster is asked for anything.
+/// The process's listeners, bound before the cluster is contacted.
 struct Ports {
     nbd: Option<TcpListener>,
     unix: Option<UnixListener>,
@@ -172,8 +172,8 @@ impl Ports {
     }
 }
 
-/// Who this process is. One that may go on without the MDMs does so as the process that its tokens name, with what was kept of
-/// it; every other start is a new process.
+/// Determines this process's identity. A start from the cache reuses the process id in the cached tokens; any other
+/// start registers as a new process.
 async fn identify(
     client: &MdmClient,
     config: &SdcConfig,
@@ -185,7 +185,7 @@ async fn identify(
     let (cluster, sdc) = match &kept {
         Some(kept) => (kept.owner.cluster, SdcId(kept.owner.sdc)),
         None => {
-            // Of a process that this one replaces: nobody goes on as that one any more.
+            // The cache belongs to the process being replaced and must not be used again.
             kept::remove(&config.data_dir);
             let registered = mdm::register(client, config, state, process, addresses).await?;
             (registered.cluster, registered.sdc)
@@ -203,7 +203,7 @@ async fn identify(
     Ok((Identity { cluster, sdc, process, boot }, kept))
 }
 
-/// What was kept, if it can be gone on with and no MDM answers.
+/// Returns the cached state if it is usable and no MDM answers.
 async fn kept_if_nobody_answers(client: &MdmClient, config: &SdcConfig, state: &State) -> Option<kept::Kept> {
     match kept::Kept::load(state, MonotonicTime::now()) {
         Ok(kept) => {
@@ -241,7 +241,7 @@ fn nbd_server(
     }
 }
 
-/// What goes on beside IO: map, tokens and registration are followed, and the MDM is told how this client fares.
+/// The inputs of the background tasks: map watch, token renewal, re-registration and health reports.
 struct Follower {
     client: MdmClient,
     config: SdcConfig,
@@ -249,7 +249,7 @@ struct Follower {
     state: State,
     addresses: Addresses,
     kept: Option<kept::Kept>,
-    /// Whether the process goes on without having registered.
+    /// Whether the process started from the cache and has not registered yet.
     resumed: Arc<AtomicBool>,
     watcher: map::Watcher,
     keeper: Arc<TokenKeeper>,
@@ -257,9 +257,9 @@ struct Follower {
     takeover: Takeover,
 }
 
-/// Those of a [`Follower`].
+/// The tasks started by a [`Follower`].
 struct Tasks {
-    /// Returns what locks the data directory.
+    /// Yields the state that holds the data directory's lock.
     generations: JoinHandle<State>,
     /// The servers that this client does not reach.
     missing: watch::Receiver<reach::Missing>,
@@ -267,7 +267,7 @@ struct Tasks {
 }
 
 impl Follower {
-    /// What clients still need while they finish goes on until `idle`, everything else until `shutdown`.
+    /// Starts the tasks. Those needed to drain IO run until `idle`, the others until `shutdown`.
     fn start(self, data: &DataPlane, shutdown: &Shutdown, idle: &Shutdown) -> Tasks {
         let Self { client, config, identity, state, addresses, kept, resumed, watcher, keeper, volumes, takeover } =
             self;

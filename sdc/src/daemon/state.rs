@@ -1,4 +1,4 @@
-//! What an SDC remembers: its cluster, and how often it has started.
+//! The SDC's persistent state: its cluster and its boot counter.
 //!
 //! `DATA_DIR/sdc.json`, replaced whole and synced. The boot counter is the high part of generations and operation
 //! ids (S7, S9): it is on disk before the first IO of a start, so that no start ever uses the numbers of an earlier one.
@@ -17,47 +17,47 @@ use serde::{Deserialize, Serialize};
 const VERSION: u32 = 1;
 /// Boot counters fit above the 40 bits of an operation id's counter.
 const LAST_BOOT: u64 = (1 << 24) - 1;
-/// Numbers of starts for each registration. The MDM gives a registration to one process alone, in the same directory or in
-/// another; the first number of its sixteen is for that process, the others for those that start again in the same
-/// directory before an MDM answers. So no two processes of one SDC ever have the same number (S7, S9).
+/// Boot numbers reserved per registration. The MDM grants each registration to exactly one process, which uses the
+/// first number; the rest are for restarts in the same directory while no MDM answers. No two processes of one SDC
+/// therefore share a boot number (S7, S9).
 const STARTS_PER_REGISTRATION: u64 = 16;
 
 /// Why the files of an SDC cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The disk.
+    /// A file operation failed.
     #[error(transparent)]
     Durable(#[from] DurableError),
     /// Another process runs on the directory.
     #[error("another SDC runs on {0}; stop it or use another data directory")]
     InUse(PathBuf),
-    /// The lock file.
+    /// The lock file cannot be created or locked.
     #[error("cannot lock {path}")]
     Lock {
-        /// Which.
+        /// The lock file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Not what this code writes.
+    /// The state file cannot be parsed.
     #[error("{path} is damaged; restore it, or remove the directory: the MDM remembers the client")]
     Damaged {
-        /// Which.
+        /// The state file.
         path: PathBuf,
-        /// How.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// Of a newer release.
+    /// The state file has an unknown version, presumably from a newer release.
     #[error("{path} has version {found}, this release knows {VERSION}; use a newer release")]
     Newer {
-        /// Which.
+        /// The state file.
         path: PathBuf,
         /// Its version.
         found: u32,
     },
-    /// 2^24 starts.
+    /// The 24-bit boot counter is exhausted.
     #[error("{0} has counted all starts it can; remove the SDC and create one with another name")]
     Exhausted(PathBuf),
 }
@@ -72,7 +72,7 @@ struct Stored {
     version: u32,
     cluster: Option<ClusterId>,
     boot: u64,
-    /// The newest generation of the cluster that was followed (S19); 0, as in older files: none was noted.
+    /// The newest cluster generation seen (S19); 0 if none, as in older files.
     #[serde(default)]
     generation: ClusterGeneration,
 }
@@ -87,7 +87,7 @@ pub(super) struct State {
     lock_id: LockId,
 }
 
-/// Which file the lock is: a copy of the directory has another.
+/// Device and inode of the lock file, which differ in a copy of the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct LockId {
     device: u64,
@@ -121,7 +121,7 @@ impl State {
         Ok(state)
     }
 
-    /// How often the client has started, this time included.
+    /// Returns the boot number of this start.
     pub(super) const fn boot(&self) -> u64 {
         self.stored.boot
     }
@@ -131,8 +131,8 @@ impl State {
         self.stored.boot / STARTS_PER_REGISTRATION
     }
 
-    /// Starts at what the MDM has counted: a client whose directory was lost and made anew keeps its id, and must
-    /// not use generations and operation ids a second time (S7, S9).
+    /// Raises the boot counter to match the MDM's registration count. A client whose directory was recreated keeps its
+    /// id, and must not reuse session generations or operation ids (S7, S9).
     pub(super) fn start_above(&mut self, registrations: u64) -> Result<(), StateError> {
         let first = registrations.saturating_mul(STARTS_PER_REGISTRATION);
         if first >= LAST_BOOT {
@@ -145,7 +145,6 @@ impl State {
         Ok(())
     }
 
-    /// Which file its lock is.
     pub(super) const fn lock_id(&self) -> LockId {
         self.lock_id
     }
@@ -155,7 +154,7 @@ impl State {
         self.stored.cluster
     }
 
-    /// Joins a cluster for good.
+    /// Persists the id of the cluster that this directory belongs to.
     pub(super) fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), StateError> {
         if self.stored.cluster != Some(cluster) {
             self.stored.cluster = Some(cluster);
@@ -164,12 +163,12 @@ impl State {
         Ok(())
     }
 
-    /// The newest generation of the cluster that was followed; 0: none.
+    /// Returns the newest cluster generation seen, or 0 if none.
     pub(super) const fn generation(&self) -> ClusterGeneration {
         self.stored.generation
     }
 
-    /// Follows this generation from now on, and never an older one (S19).
+    /// Persists `generation` if it is newer; older generations are never accepted again (S19).
     pub(super) fn follow(&mut self, generation: ClusterGeneration) -> Result<(), StateError> {
         if generation > self.stored.generation {
             self.stored.generation = generation;
@@ -178,7 +177,6 @@ impl State {
         Ok(())
     }
 
-    /// The directory.
     pub(super) fn dir(&self) -> PathBuf {
         self.path.parent().map(Path::to_owned).unwrap_or_default()
     }

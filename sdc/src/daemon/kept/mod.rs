@@ -1,17 +1,19 @@
-//! What an SDC keeps so that it can start again while no MDM answers: its part of the map, and its tokens.
+//! The SDC's offline-start cache: its part of the map and its tokens, for restarting while no MDM answers.
 //!
-//! A restarted process that goes on with kept tokens goes on as the process that they name, so the rule is about being the
-//! only one that does (S9). It may, if all of this holds; else the files are removed, and it waits for an MDM:
-//! - the files are of this very directory on this very start of this machine: they name the inode of the lock, which the
-//!   process holds, and the kernel's boot id. A copied directory has another inode, a cloned machine another boot;
-//! - they are of the cluster and generation that the state names (S19), readable by the owner alone, and whole;
-//! - a token can still be good: it was asked for less than its life ago by CLOCK_BOOTTIME. The servers judge by log time;
-//! - its number of this start is one of those that belong to the registration that the files name, however many starts have
-//!   failed before it could look at them (`state`).
+//! A process that uses cached tokens assumes the process id in them, so it must be the only one to do so (S9). Unless
+//! all of the following hold, the files are removed and the process waits for an MDM:
 //!
-//! The process registers as soon as an MDM answers. Then it gets a higher number, or another process has registered since;
-//! tokens go to one of them only, and the other one ends. Removed by hand and put back within a minute they are not told
-//! from the right ones: who does that to a directory in use loses it.
+//! - The files name this directory's lock inode (the process holds the lock) and the kernel's current boot id. A copied
+//!   directory has another inode, a cloned machine another boot id.
+//! - They match the cluster and generation in the state file (S19), are readable only by their owner, and are intact.
+//! - A token may still be valid: it was requested less than its lifetime ago by CLOCK_BOOTTIME. The servers check
+//!   expiry by log time.
+//! - The boot number is in the range of the registration that the files name, even after failed starts that never read
+//!   them (see `state`).
+//!
+//! The process registers as soon as an MDM answers. Either it gets a higher boot number, or another process has
+//! registered meanwhile; only one of them gets tokens, and the other exits. Files removed by hand and put back within a
+//! minute cannot be detected, so doing that to a directory in use is unsafe.
 //!
 //! Each file: magic `PFLEXKPT`, version (u32), CRC32C of what follows (u32), length of the JSON (u32), the JSON, and in the
 //! map's file a `pflex.ClusterMap` as protobuf. Little endian. Replaced whole, at most twice a second.
@@ -42,12 +44,12 @@ const VERSION: u32 = 1;
 const HEADER: usize = 20;
 const MAP: &str = "kept-map";
 const TOKENS: &str = "kept-tokens";
-/// A token's life (S21); what was asked for earlier is not tried.
+/// Token lifetime (S21); older tokens are not used.
 const LIFE: Duration = Duration::from_secs(60);
 /// Between two writes of the files.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Why a process does not go on with what was kept.
+/// Why the cache cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unusable {
     #[error("nothing was kept")]
@@ -76,21 +78,21 @@ pub(super) enum Unusable {
     TooOften,
 }
 
-/// Whose files they are.
+/// Identifies the process that wrote the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) cluster: ClusterId,
     pub(super) generation: ClusterGeneration,
     pub(super) sdc: u32,
     pub(super) process: ProcessId,
-    /// The registration whose numbers of starts are its own.
+    /// The registration whose boot numbers this process may use.
     registration: u64,
     lock: LockId,
     boot_id: String,
 }
 
 impl Owner {
-    /// This process, once it is registered.
+    /// Describes this process after registration.
     pub(super) fn new(state: &State, cluster: ClusterId, sdc: SdcId, process: ProcessId) -> Self {
         let (lock, boot_id) = (state.lock_id(), boot_id());
         let (generation, registration) = (state.generation(), state.registrations());
@@ -98,7 +100,7 @@ impl Owner {
     }
 }
 
-/// A token as it is kept. Never printed.
+/// A cached token. Must never be logged.
 #[derive(Clone, Serialize, Deserialize)]
 struct KeptToken {
     volume: u64,
@@ -119,7 +121,7 @@ struct MapFile {
     owner: Owner,
 }
 
-/// What a restarted process goes on with.
+/// The loaded cache.
 pub(super) struct Kept {
     pub(super) owner: Owner,
     pub(super) map: ClusterMap,
@@ -127,7 +129,7 @@ pub(super) struct Kept {
 }
 
 impl Kept {
-    /// What was kept in the directory of `state`, if this process may go on with it at `now`; if not, it is removed.
+    /// Loads the cache from the directory of `state` if it is usable at `now`; otherwise removes it.
     pub(super) fn load(state: &State, now: MonotonicTime) -> Result<Self, Unusable> {
         let loaded = Self::load_from(&state.dir(), state, now);
         if loaded.is_err() {
@@ -169,7 +171,6 @@ impl Kept {
         Ok(Self { owner, map, tokens })
     }
 
-    /// The tokens.
     pub(super) fn tokens(&self) -> impl Iterator<Item = Issued> {
         self.tokens.iter().map(|token| Issued {
             volume: VolumeId(token.volume),
@@ -179,14 +180,14 @@ impl Kept {
     }
 }
 
-/// Removes the files: whoever finds none waits for an MDM.
+/// Removes the cache, so that the next start waits for an MDM.
 pub(super) fn remove(dir: &Path) {
     for name in [TOKENS, MAP] {
         let _ = std::fs::remove_file(dir.join(name));
     }
 }
 
-/// Keeps what a process has.
+/// Writes the cache of a running process.
 pub(super) struct Keeping {
     dir: PathBuf,
     owner: Mutex<Owner>,
@@ -201,15 +202,15 @@ impl std::fmt::Debug for Keeping {
 }
 
 impl Keeping {
-    /// Begins with what was kept before, if anything.
+    /// Creates the writer, seeded with any previously cached tokens.
     pub(super) fn new(dir: PathBuf, owner: Owner, kept: Option<&Kept>) -> Arc<Self> {
         let tokens = kept.map(|kept| kept.tokens.clone()).unwrap_or_default();
         let tokens = Mutex::new(tokens.into_iter().map(|token| (VolumeId(token.volume), token)).collect());
         Arc::new(Self { dir, owner: Mutex::new(owner), tokens, changed: Notify::new() })
     }
 
-    /// The process has registered again: from now on the numbers of this registration are its own. Whoever starts before that
-    /// is written finds files of another one, and waits for an MDM.
+    /// Records a new registration. A restart before this is written finds the old registration in the cache and waits
+    /// for an MDM.
     pub(super) fn registered(&self, state: &State) {
         let mut owner = self.owner.lock().unwrap_or_else(PoisonError::into_inner);
         (owner.generation, owner.registration) = (state.generation(), state.registrations());
@@ -217,7 +218,7 @@ impl Keeping {
         self.changed.notify_one();
     }
 
-    /// Keeps tokens that were asked for at `asked`.
+    /// Caches tokens that were requested at `asked`.
     pub(super) fn note(&self, issued: &[Issued], asked: MonotonicTime) {
         let asked_ms = asked.since_boot().as_millis() as u64;
         let mut tokens = self.tokens();
@@ -278,7 +279,7 @@ impl Keeping {
             }
             match durable::replace_private(&self.dir.join(name), &content) {
                 Ok(()) => *last = content,
-                // A start without MDMs is what it costs; the next change tries again.
+                // This only prevents a start without MDMs; the next change retries.
                 Err(error) => warn!(error = &error as &dyn std::error::Error, "what a restart needs is not kept"),
             }
         }

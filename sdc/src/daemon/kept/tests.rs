@@ -73,7 +73,7 @@ fn a_copied_directory_is_refused_and_the_original_goes_on() {
     assert!(start(dir.path(), at(101)).is_ok());
 }
 
-/// Replaces a word of the owner in both files, under right checksums.
+/// Replaces text in the JSON of both files, with valid checksums.
 fn forge(dir: &Path, was: &str, is: &str) {
     for name in [MAP, TOKENS] {
         let path = dir.join(name);
@@ -148,7 +148,7 @@ fn a_process_goes_on_only_with_numbers_that_no_registration_gives() {
     assert_eq!(numbers, (17..32).collect::<Vec<_>>(), "below 32, which the second registration gives");
 }
 
-/// Starts that fail before they look (a port is taken) count too: the numbers after them belong to whom the MDM gives them.
+/// Starts that fail before reading the cache also use up boot numbers; later numbers belong to another registration.
 #[test]
 fn starts_that_failed_never_bring_a_process_into_the_numbers_of_another_registration() {
     for failed in 15..40 {
@@ -176,7 +176,7 @@ fn a_process_that_went_on_and_registered_goes_on_with_the_numbers_of_that_regist
     let state = State::open(dir.path()).unwrap();
     assert!(Kept::load(&state, at(101)).is_ok());
     assert_eq!(state.boot(), 49);
-    // Killed before it was written: the files are of the first registration still.
+    // Killed before the cache was rewritten, so the files still name the first registration.
     let (dir, _) = killed();
     State::open(dir.path()).unwrap().start_above(3).unwrap();
     assert!(matches!(start(dir.path(), at(101)), Err(Unusable::TooOften)));
