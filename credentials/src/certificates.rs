@@ -1,5 +1,5 @@
-//! The certificates that a process has from its cluster's own authority: files in its data directory, and a new certificate in
-//! time, while it runs.
+//! A process's certificates from the cluster's built-in CA: the files in its data directory, and their automatic
+//! renewal.
 //!
 //! The key stays the same, so that no crash can leave a certificate beside another's key. A certificate that is outside its
 //! validity period, after a long outage or from a wrong clock, cannot be presented in a handshake; the MDMs reissue it instead.
@@ -28,12 +28,12 @@ use pflex_proto::pb::{self, AuthoritiesRequest, ReissueRequest, RenewRequest, jo
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::time::Instant;
 
-/// In a data directory.
+/// The certificate subdirectory of a data directory.
 const DIR: &str = "tls";
-/// How far the process is with its encryption, if no configuration says it: a word of [`Encryption`], or [`NONE`].
+/// File with the TLS mode used when the configuration sets none: an [`Encryption`] name, or [`NONE`].
 const MODE: &str = "mode";
 const NONE: &str = "none";
-/// When the next certificate is due, in milliseconds of the wall clock.
+/// File with the next renewal time, in wall-clock milliseconds.
 pub const DUE: &str = "renew-at";
 /// DNS names and IP addresses to ask for in each certificate, one a line.
 const HOSTS: &str = "hosts";
@@ -41,18 +41,18 @@ const HOSTS: &str = "hosts";
 const TICK: Duration = Duration::from_secs(5);
 /// After a failed reissue, unless the cluster refused it: the process is locked out until one succeeds.
 const RETRY_REISSUE: Duration = Duration::from_secs(5);
-/// The clock may be set while this waits.
+/// Maximum sleep between renewal checks, since the wall clock may be changed.
 const LOOK_EVERY: Duration = Duration::from_secs(600);
-/// After a try that failed: a third of the certificate's life is left.
+/// Retry interval after a failed renewal; a third of the certificate's lifetime remains.
 const RETRY: Duration = Duration::from_secs(60);
-/// By then all processes that run have looked.
+/// Time after a CA rotation by which all running processes trust the new CA.
 const OTHERS_FOLLOW: Duration = Duration::from_secs(3_600);
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Why a key or a certificate cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// What was tried, and the system's answer.
+    /// The attempted operation and its IO error.
     #[error("{0}: {1}")]
     Io(String, io::Error),
     /// The file holds no key.
@@ -63,7 +63,7 @@ pub enum CertificateError {
     Unwritten(#[from] DurableError),
 }
 
-/// Why there is no new certificate yet.
+/// Why a renewal failed.
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
     #[error("the key is none: {0}")]
@@ -84,17 +84,17 @@ enum RenewError {
     Tls(#[from] TlsError),
 }
 
-/// Where they are.
+/// A process's certificate directory.
 #[derive(Clone, Debug)]
 pub struct Certificates(PathBuf);
 
 impl Certificates {
-    /// At their usual place in a data directory.
+    /// Uses the `tls` subdirectory of a data directory.
     pub fn in_data_dir(dir: &Path) -> Self {
         Self(dir.join(DIR))
     }
 
-    /// In this directory itself.
+    /// Uses `dir` itself.
     pub const fn at(dir: PathBuf) -> Self {
         Self(dir)
     }
@@ -136,14 +136,14 @@ impl Certificates {
         self.leaf().is_some_and(|leaf| leaf.member.is_some() && !leaf.is_valid_at(now_ms))
     }
 
-    /// Keeps what the cluster has given.
+    /// Persists the certificates issued by the cluster.
     pub fn write(&self, given: &pb::Certificates) -> Result<(), CertificateError> {
         Ok(self.keep(given)?)
     }
 
     pub(crate) fn keep(&self, given: &pb::Certificates) -> Result<(), DurableError> {
         durable::replace_private(&self.0.join(AUTHORITY), given.authorities.as_bytes())?;
-        // A console shows nothing.
+        // A console receives only the CAs, no certificate.
         if given.chain.is_empty() {
             return Ok(());
         }
@@ -151,7 +151,7 @@ impl Certificates {
         durable::replace_private(&self.0.join(DUE), due(wall_ms(), given.valid_ms).to_string().as_bytes())
     }
 
-    /// How far the process went while it ran; none: it speaks plain text.
+    /// Loads the persisted TLS mode; `None` means plaintext.
     pub(crate) fn taken(&self) -> Result<Option<Encryption>, String> {
         let path = self.0.join(MODE);
         let text = durable::read_if_exists(&path).map_err(|error| format!("{error}: {}", error.io()))?;
@@ -161,13 +161,13 @@ impl Certificates {
         }
     }
 
-    /// It goes there, also at its next start.
+    /// Persists the TLS mode so that it survives a restart.
     pub(crate) fn take(&self, encryption: Option<Encryption>) -> Result<(), DurableError> {
         let word = encryption.map_or(NONE, Encryption::word);
         durable::replace_private(&self.0.join(MODE), format!("{word}\n").as_bytes())
     }
 
-    /// Has the process use them from now on, as far as that. Others ask a console for nothing, so it only has to know them.
+    /// Installs these certificates in the given mode for new connections. A console needs only the CAs.
     pub(crate) fn assume(&self, encryption: Option<Encryption>, is_console: bool) -> Result<(), TlsError> {
         match encryption {
             None => identity::forget(),
@@ -177,19 +177,19 @@ impl Certificates {
         Ok(())
     }
 
-    /// Gets a new certificate whenever one is due, as long as the process runs. `dir` is of another kind if the process names
-    /// certificates that somebody brought: those are left alone.
+    /// Renews the certificate whenever it is due, for the life of the process. Externally issued certificates are left
+    /// alone.
     pub(crate) async fn keep_new(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>) {
         if identity::own().is_none() || mdm.is_empty() {
             return;
         }
         let (here, client) = (Self(dir), MdmClient::new(kind, mdm.clone()));
-        // With connections of its own, which show the certificate to an MDM on the same host, too.
+        // A separate client, whose connections present the certificate even to a local MDM.
         let showing = MdmClient::new(kind, mdm.clone());
         let anonymous = MdmClient::new(kind, mdm);
         let (mut shown, mut was_out_of_date, mut next) = (here.shown(), false, Instant::now());
         loop {
-            // A process beside this one may have the same certificate, and have got the next one.
+            // A co-located process may share these files and have renewed the certificate.
             let now = here.shown();
             if now != shown && identity::renew(&here.0).is_ok() {
                 shown = now;
@@ -240,7 +240,8 @@ impl Certificates {
         Leaf::from_pem(&self.shown()?)
     }
 
-    /// Trusts whom the cluster trusts. A certificate of a new authority comes later, when the others trust it, too.
+    /// Updates the trusted CAs from the cluster. A certificate from a new CA is requested later, once all peers trust
+    /// it.
     async fn follow(&self, client: &MdmClient) -> Result<(), RenewError> {
         let asked = client.read(Patience::within(PATIENCE), |connection| async move {
             JoiningClient::new(connection).authorities(AuthoritiesRequest { stale: true }).await
@@ -256,16 +257,16 @@ impl Certificates {
         Ok(())
     }
 
-    /// When the certificate is due comes first: after a crash in between the authorities are written again, and with them in place
-    /// nothing would bring the certificate forward any more.
+    /// Saves the CAs and brings the renewal forward. The renewal time is written first: after a crash in between, the
+    /// CAs still differ and the update is repeated.
     fn trust(&self, authorities: &str, now_ms: u64) -> Result<(), DurableError> {
         let wait = u64::try_from(self.due_in(now_ms).min(OTHERS_FOLLOW).as_millis()).unwrap_or_default();
         durable::replace_private(&self.0.join(DUE), now_ms.saturating_add(wait).to_string().as_bytes())?;
         durable::replace_private(&self.0.join(AUTHORITY), authorities.as_bytes())
     }
 
-    /// One whose time is not known is due. [`DUE`] may have been written under a wrong clock, so it only brings a renewal forward:
-    /// it never delays one beyond two thirds of the validity period, or beyond [`OTHERS_FOLLOW`] after a rotation of the CA.
+    /// Returns the time until renewal; zero if unknown. [`DUE`] may have been written under a wrong clock, so it never
+    /// delays renewal beyond two thirds of the validity period, or beyond [`OTHERS_FOLLOW`] after a CA rotation.
     fn due_in(&self, now_ms: u64) -> Duration {
         let text = std::fs::read_to_string(self.0.join(DUE)).unwrap_or_default();
         let by_dates = |leaf: Leaf| due(leaf.not_before_ms, leaf.not_after_ms.saturating_sub(leaf.not_before_ms));
@@ -317,7 +318,7 @@ impl Certificates {
     }
 }
 
-/// At two thirds of its life.
+/// Returns the renewal time: two thirds into the validity period.
 const fn due(now_ms: u64, valid_ms: u64) -> u64 {
     now_ms.saturating_add(valid_ms / 3 * 2)
 }
@@ -395,7 +396,7 @@ mod tests {
         let month = 30 * 86_400_000;
         here.write(&pb::Certificates { chain: "c".into(), authorities: "a".into(), valid_ms: month }).unwrap();
         std::fs::remove_file(here.dir().join(AUTHORITY)).unwrap();
-        // No file can replace it: as if the process had ended there.
+        // A directory blocks the write, simulating a crash at that point.
         std::fs::create_dir(here.dir().join(AUTHORITY)).unwrap();
         let now = wall_ms();
         here.trust("b", now).unwrap_err();

@@ -1,8 +1,7 @@
-//! A process of a cluster in plain text goes over to TLS while it runs, as far as the cluster says, and back: see
-//! `pflex cluster secure`.
+//! Online TLS migration: a process moves between plaintext and TLS as the cluster directs (`pflex cluster secure`).
 //!
-//! How far it is stands beside its certificates in its data directory, and is in force again after its next start without a line in
-//! its configuration. A configuration that names certificates wins: such a process only says how far it is.
+//! The TLS mode is persisted next to the certificates, so it survives a restart without a configuration change. A
+//! process whose configuration names certificates only reports its mode and does not migrate.
 
 use std::{path::Path, time::Duration};
 
@@ -22,15 +21,14 @@ use pflex_proto::{
 
 use crate::{CertificateError, Certificates, Tls};
 
-/// Before another try: there is no leader, or the MDMs are of an older build. Shorter than the time after which the leader takes this
-/// process for down.
+/// Retry interval when there is no leader or the MDMs are too old. Shorter than the leader's timeout for this process.
 const RETRY: Duration = Duration::from_secs(5);
-/// When the cluster does not know this process: that takes a person, and each refusal is an event.
+/// Retry interval when the cluster does not know this process: an operator must act, and each refusal logs an event.
 const UNKNOWN: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Spawns the tasks that renew the certificate of this process, of a `kind` such as `sdc`, and that follow the cluster between plain
-/// text and TLS. They end with the present runtime.
+/// Spawns the certificate renewal and TLS migration tasks for a process of a `kind` such as `sdc`. They end with the
+/// current runtime.
 pub fn maintain(kind: &'static str, name: String, mdm: Vec<Endpoint>, data_dir: Option<&Path>, tls: Option<&Tls>) {
     if let Some(tls) = tls {
         tokio::spawn(Certificates::keep_new(tls.dir.clone(), kind, mdm.clone()));
@@ -40,7 +38,7 @@ pub fn maintain(kind: &'static str, name: String, mdm: Vec<Endpoint>, data_dir: 
     }
 }
 
-/// Why a process stays where it is.
+/// Why a migration step failed.
 #[derive(Debug, thiserror::Error)]
 enum FollowError {
     #[error(transparent)]
@@ -60,19 +58,19 @@ impl FollowError {
     }
 }
 
-/// Who follows.
+/// The TLS migration task of one process.
 #[derive(Debug)]
 struct Following {
     kind: ComponentKind,
     name: String,
     mdm: Vec<Endpoint>,
     certificates: Certificates,
-    /// Only the configuration says how far this process is.
+    /// The configuration fixes the TLS mode, so the process does not migrate.
     configured: bool,
 }
 
 impl Following {
-    /// None: it knows no MDM, or nowhere to keep certificates.
+    /// Returns `None` without an MDM address or a data directory.
     fn new(kind: &str, name: String, mdm: Vec<Endpoint>, data_dir: Option<&Path>, tls: Option<&Tls>) -> Option<Self> {
         let certificates = Certificates::in_data_dir(data_dir?);
         let configured = tls.is_some_and(|tls| tls.configured);
@@ -85,14 +83,14 @@ impl Following {
         (!mdm.is_empty()).then_some(Self { kind, name, mdm, certificates, configured })
     }
 
-    /// As long as the process runs.
+    /// Polls the cluster for the life of the process.
     async fn run(self) {
         let client = MdmClient::new(self.name.clone(), self.mdm.clone());
         let mut renews = identity::own().is_some();
         loop {
             let wait = match self.step(&client).await {
                 Ok(wait) => wait,
-                // It has nothing to show for itself here, and each refusal is an event.
+                // The console has no credentials for this call, and each refusal logs an event, so stop.
                 Err(error) if error.is_a_refusal() && self.kind == ComponentKind::Mgmt => return,
                 Err(error) => {
                     tracing::debug!(%error, "the cluster does not say whether this process is to use TLS");
@@ -108,7 +106,7 @@ impl Following {
         }
     }
 
-    /// Goes where the cluster says, and returns when to ask again.
+    /// Switches to the mode that the cluster requests, and returns the delay until the next poll.
     async fn step(&self, client: &MdmClient) -> Result<Duration, FollowError> {
         let now = identity::encryption();
         let mut reply = self.ask(client, now, Vec::new()).await?;
@@ -117,7 +115,7 @@ impl Following {
             reply = self.ask(client, now, key.public_key_raw().to_vec()).await?;
             match &reply.certificates {
                 Some(given) => self.certificates.keep(given)?,
-                // The wish has ended meanwhile.
+                // The TLS migration was cancelled while this request was in flight.
                 None => return Ok(Duration::from_millis(reply.again_ms)),
             }
         }
@@ -125,15 +123,15 @@ impl Following {
         if to == now || self.configured {
             return Ok(Duration::from_millis(reply.again_ms));
         }
-        // In force again after a crash before anybody hears of it.
+        // Persist the mode before reporting it, so that it survives a crash.
         self.certificates.take(to)?;
         if let Err(error) = self.certificates.assume(to, self.kind == ComponentKind::Mgmt) {
-            // It would not start with certificates that it cannot use.
+            // Roll back, or the next start would fail on the unusable certificates.
             self.certificates.take(now)?;
             return Err(error.into());
         }
         tracing::info!("{}", words(to));
-        // The others wait for that.
+        // Report the new mode at once: the migration waits for every process.
         Ok(Duration::ZERO)
     }
 

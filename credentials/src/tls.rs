@@ -11,7 +11,7 @@ use crate::Certificates;
 
 /// The key that names the directory with this process's certificates.
 pub const TLS_CERTIFICATES: &str = "tls_certificates";
-/// The key that says how far the cluster is with its encryption.
+/// The key that sets the TLS mode: `accept`, `use` or `require`.
 pub const TLS_MODE: &str = "tls_mode";
 /// The key that says whether data is encrypted between hosts.
 pub const DATA_PLANE: &str = "data_plane";
@@ -32,7 +32,7 @@ pub struct TlsKeys {
 }
 
 impl TlsKeys {
-    /// Checks them. Without a [`Tls`] the process speaks plain text.
+    /// Validates the keys. Without a [`Tls`] the process uses plaintext.
     ///
     /// # Errors
     /// What is wrong, with the name of the key.
@@ -64,21 +64,21 @@ impl TlsKeys {
     }
 }
 
-/// Certificates, and what they are for.
+/// The resolved TLS settings of a process.
 #[derive(Debug)]
 pub struct Tls {
-    /// Where they are.
+    /// The certificate directory.
     pub dir: PathBuf,
-    /// How far they are used.
+    /// The TLS mode.
     pub encryption: Encryption,
-    /// The configuration names them. If not, the process got them while it ran.
+    /// Whether the configuration names the certificates; otherwise they came from a TLS migration.
     pub configured: bool,
     /// [`TRUST_LOOPBACK`]. If false, certificates are needed inside the host too.
     pub trust_loopback: bool,
 }
 
 impl Tls {
-    /// Has this process, of a `kind` such as `sdc`, use them from now on.
+    /// Installs the certificates for this process, of a `kind` such as `sdc`.
     ///
     /// # Errors
     /// When a file is missing or wrong.
@@ -87,7 +87,7 @@ impl Tls {
         Certificates::at(self.dir.clone()).assume(Some(self.encryption), !self.configured && kind == "mgmt")
     }
 
-    /// What the process got while it ran, by `pflex cluster secure`.
+    /// Loads the settings persisted by a TLS migration (`pflex cluster secure`), if any.
     fn taken(data_dir: &Path) -> Result<Option<Self>, String> {
         let certificates = Certificates::in_data_dir(data_dir);
         let tls = |encryption| Self {
