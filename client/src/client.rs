@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 
 use crate::{Error, Volume, config::Config, driver::Driver};
 
-/// How long a name lookup or a file write of the control thread may delay the end.
+/// How long a pending name lookup or file write may delay shutdown.
 const LAST_WORK: Duration = Duration::from_secs(5);
 
 /// A registered SDC. Dropping it ends the SDC; requests on its volumes then fail.
@@ -137,7 +137,7 @@ struct Control {
 }
 
 impl Control {
-    /// The last flush runs on the standby thread meanwhile.
+    /// Stops and joins the control thread; the standby thread runs the final flush meanwhile.
     fn stop(&mut self) {
         self.shutdown.cancel();
         drop(self.thread.take().map(JoinHandle::join));
@@ -172,7 +172,7 @@ impl Drop for ProcessSlot {
 }
 
 fn prepare_process(config: &Config) -> Result<(), Error> {
-    // Standard error and the OTEL_ variables are the application's, unless it asks.
+    // Standard error and the OTEL_ variables belong to the application, unless it opts in with PFLEX_LOG.
     if std::env::var_os("PFLEX_LOG").is_some() {
         // It runs to the end of the process, because a logger can be installed only once.
         static TELEMETRY: Once = Once::new();

@@ -57,7 +57,7 @@ impl Config {
         let file = table.try_into::<ConfigFile>().map_err(|error| error.to_string())?;
         let sdc = file.embedded().validate().map_err(|error| error.to_string())?;
         let (tls, data_plane) = keys.resolve(Some(&sdc.data_dir))?;
-        // They are written while the application runs, which may change its directory.
+        // Relative paths would break if the application changed its working directory.
         if sdc.data_dir.is_relative() || tls.as_ref().is_some_and(|tls| tls.dir.is_relative()) {
             return Err(format!("`data_dir` and `{TLS_CERTIFICATES}` must begin with `/`"));
         }
@@ -97,7 +97,7 @@ mod tests {
             (format!("{LEAST}mdms = 1"), "mdms"),
             (format!("{LEAST}data_plane = 'tls'"), TLS_CERTIFICATES),
             (LEAST.replace("'/", "'~/"), "`data_dir`"),
-            // The default would take the place of the daemon of that name.
+            // The default name would take over the daemon's identity.
             (LEAST.replace("name = 'app'", ""), "`name`"),
         ] {
             let why = Config::parse(&text).unwrap_err();

@@ -105,7 +105,7 @@ impl Driver {
         self.block_on(async { drop(tokio::spawn(async {}).await) });
     }
 
-    /// Also handles what has arrived at the sockets, without sleeping.
+    /// Like `run_queued`, but also handles ready sockets, without sleeping.
     pub(crate) fn run_ready(&self) {
         self.block_on(async { drop(tokio::spawn(tokio::task::yield_now()).await) });
     }
@@ -139,7 +139,7 @@ impl Shared {
     }
 }
 
-/// Counts a caller as waiting, for as long as it is kept.
+/// Guard that counts a caller as waiting.
 struct Waiting<'a>(&'a Shared);
 
 impl<'a> Waiting<'a> {

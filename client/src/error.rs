@@ -38,7 +38,7 @@ impl Error {
         Self::new(libc::EIO, "internal error in libpflex; standard error has the details")
     }
 
-    /// With the texts of all causes.
+    /// Creates an error whose text includes the whole source chain.
     pub(crate) fn caused(errno: i32, error: &dyn std::error::Error) -> Self {
         let texts: Vec<_> = iter::successors(Some(error), |&error| error.source()).map(ToString::to_string).collect();
         Self::new(errno, texts.join(": "))

@@ -25,7 +25,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// Bytes that it holds in memory.
+    /// Returns the size of the request's data buffer.
     pub(crate) const fn data_bytes(&self) -> u64 {
         match self {
             Self::Read(range) => range.length.0,
@@ -34,7 +34,7 @@ impl Request {
         }
     }
 
-    /// The engine relies on these checks.
+    /// Validates access mode, bounds, alignment and length. The engine relies on these checks.
     pub(crate) fn check(&self, info: &ExportInfo) -> Result<(), Error> {
         let Some(range) = self.range() else { return Ok(()) };
         let (name, size, offset, length) = (&info.name, info.size.0, range.offset.0, range.length.0);

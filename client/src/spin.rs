@@ -13,12 +13,13 @@ thread_local! {
     static HISTORY: RefCell<Option<(Duration, BusyPoll)>> = const { RefCell::new(None) };
 }
 
-/// This thread waits in a call.
+/// Marks this thread as waiting in a call.
 pub(crate) fn wait(caller: &Waker) {
     CALLER.set(Some(caller.clone()));
 }
 
-/// The runtime is about to sleep on this thread. With a woken caller it looks at the sockets without sleeping.
+/// Called before the runtime parks this thread. Waking the caller makes the runtime poll the sockets instead of
+/// sleeping.
 pub(crate) fn before_sleep(limit: Duration) {
     if let Some(caller) = CALLER.take()
         && with_history(limit, BusyPoll::looks_again)
@@ -28,7 +29,7 @@ pub(crate) fn before_sleep(limit: Duration) {
     }
 }
 
-/// The call is over.
+/// Marks the end of this thread's wait.
 pub(crate) fn end(limit: Duration) {
     CALLER.set(None);
     with_history(limit, BusyPoll::came);

@@ -21,13 +21,13 @@ use crate::{Error, Request, client::Shared};
 
 /// Outstanding requests of one handle: `PFLEX_MAX_DEPTH`.
 pub const MAX_DEPTH: usize = 1024;
-/// Their data: eight of the largest requests.
+/// Maximum data bytes outstanding on one handle: eight of the largest requests.
 const MAX_BYTES: u64 = 8 * crate::MAX_LENGTH;
 
-/// The end of a submitted request.
+/// The result of a submitted request.
 #[derive(Debug)]
 pub struct Completion<T> {
-    /// As it was submitted.
+    /// The tag that the request was submitted with.
     pub tag: T,
     /// The data of a read; empty for other requests.
     pub outcome: Result<Payload, Error>,
@@ -174,7 +174,7 @@ impl<T> Queue<T> {
 #[derive(Debug)]
 struct QueueState<T> {
     running: usize,
-    /// Of running and completed requests.
+    /// Data bytes of running and completed requests.
     data_bytes: u64,
     completed: VecDeque<Completion<T>>,
 }
