@@ -9,7 +9,7 @@ use pflex_common::{
 };
 use serde::{Deserialize, Serialize};
 
-/// As written. Only `name`, `mdm`, `data_dir` and one device have no default.
+/// The configuration file before validation. `name`, `mdm`, `data_dir` and one device are required.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
@@ -28,17 +28,17 @@ pub struct ConfigFile {
     /// Management plane.
     #[serde(default = "default_management")]
     pub management: Endpoint,
-    /// Where the data plane listens, if not at the address that others are told.
+    /// The data-plane listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_data: Option<Endpoint>,
-    /// Where the control plane listens, if not at the address that others are told.
+    /// The control-plane listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_control: Option<Endpoint>,
-    /// Where the management plane listens, if not at the address that others are told.
+    /// The management-plane listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_management: Option<Endpoint>,
-    /// How long a data thread looks for its next event before it sleeps; 0 is never. It is written only if it was given, because
-    /// release 0.2 refuses the key.
+    /// Microseconds that a data thread busy-polls before sleeping; 0 disables polling. Serialised only if set, because
+    /// release 0.2 rejects the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_poll_us: Option<u64>,
     /// Its devices.
@@ -46,19 +46,19 @@ pub struct ConfigFile {
     pub device: Vec<DeviceFile>,
 }
 
-/// A device as written.
+/// A `[[device]]` entry of the configuration file.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeviceFile {
     /// A file, made and formatted if it does not exist, or a raw block device.
     pub path: PathBuf,
-    /// Bytes of a file that is made; ignored where there is one.
+    /// Size of a newly created file; ignored if the file exists.
     #[serde(default = "default_size_bytes")]
     pub size_bytes: u64,
     /// Bytes of its journal when it is formatted. By default a 64th of the device, at least 64 MiB and at most 1 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal_bytes: Option<u64>,
-    /// The pool it is for; empty is the first one of the server's domain. Counts when the device is first seen.
+    /// The device's pool; empty means the first pool of the server's domain. Used only when the device first registers.
     #[serde(default)]
     pub pool: String,
     /// Take all of a file's space when it is made, so that it cannot run out later.
@@ -72,8 +72,7 @@ pub struct DeviceFile {
     /// anything is never formatted.
     #[serde(default)]
     pub format_if_blank: bool,
-    /// Make a device also where space that it has may not stay its own: on a thin volume, or on a file system where overwriting
-    /// takes new space.
+    /// Allows backing storage whose space is not guaranteed: a thin volume or a copy-on-write file system.
     #[serde(default)]
     pub allow_thin: bool,
 }
@@ -96,10 +95,10 @@ const fn default_size_bytes() -> u64 {
 
 /// Smaller devices could not hold their journal and a few chunks.
 const LEAST_SIZE_BYTES: u64 = 256 << 20;
-/// Each has a thread; PowerFlex documents as many.
+/// Each device has a thread; the limit matches PowerFlex's.
 const MOST_DEVICES: usize = 64;
 
-/// As checked.
+/// The validated SDS configuration.
 #[derive(Clone, Debug)]
 pub struct SdsConfig {
     pub(crate) name: String,
@@ -112,27 +111,27 @@ pub struct SdsConfig {
     pub(crate) devices: Vec<DeviceFile>,
 }
 
-/// What is wrong with a configuration: what, which, and what to do.
+/// An invalid configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// Nobody to ask.
+    /// No MDM is listed.
     #[error("`mdm` is empty; give at least one HOST:PORT")]
     NoMdm,
-    /// A name that cannot be one.
+    /// The name is invalid.
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
-    /// Nothing to store on, or more than there can be.
+    /// There are no devices, or too many.
     #[error("there are {0} `[[device]]` entries; give 1 to {MOST_DEVICES}")]
     Devices(usize),
-    /// A device too small for anything.
+    /// A device is below the minimum size.
     #[error("device {path} has `size_bytes` {size}; give at least {LEAST_SIZE_BYTES}")]
     TooSmall {
-        /// Which.
+        /// The device's path.
         path: PathBuf,
-        /// As written.
+        /// The configured size in bytes.
         size: u64,
     },
-    /// A thread that never sleeps.
+    /// `busy_poll_us` is too large.
     #[error("`busy_poll_us` is {0}; at most {MOST_BUSY_POLL_US}")]
     BusyPoll(u64),
     /// The same path twice.
@@ -141,7 +140,7 @@ pub enum ConfigError {
 }
 
 impl ConfigFile {
-    /// Checks it.
+    /// Validates the configuration.
     ///
     /// # Errors
     /// See [`ConfigError`].

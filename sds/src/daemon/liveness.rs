@@ -1,13 +1,13 @@
-//! The liveness stream with the MDM leader: a beat each second, log time in return (S20, S23).
+//! The heartbeat stream to the MDM leader: one heartbeat a second, answered with log time (S20, S23).
 //!
-//! A link may work one way only. The leader then hears a server that does not hear it, and would wait longer for it than for one
-//! that is silent, so a beat also says that answers are missing.
+//! A link may fail in one direction. The leader would then take longer to declare this server down than a silent one,
+//! so heartbeats also report missing replies.
 //!
-//! A link may also drop only large packets. One heartbeat a second is padded beyond the usual MTU, and the leader echoes the
-//! padding, so a server behind such a link is lost like one behind a dead link.
+//! A link may also drop only large packets. One heartbeat a second is padded beyond the usual MTU, and the leader
+//! echoes the padding, so such a link is detected like a dead one.
 //!
-//! A beat also says how far this server has counted log time. MDMs that were all down carry on from their last entry; the
-//! data threads never turn back, so without it every token that is issued later would be expired here.
+//! Heartbeats also carry this server's extrapolated log time. After a full outage the MDMs resume from their last log
+//! entry, but the data threads' clocks never go back, so new tokens would otherwise arrive already expired.
 
 use std::{
     sync::{
@@ -42,19 +42,19 @@ use crate::{
     worker::{Command, ScrubOrder},
 };
 
-/// Between two beats.
+/// Heartbeat interval.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A beat without an answer after this long is followed by another one that says so. TCP sends nothing new on a link from which
-/// it hears nothing for 200 ms.
+/// A heartbeat unanswered for this long is followed by one that reports it. Must be below 200 ms, after which TCP sends
+/// no new data on a link without acknowledgements.
 const ANSWER_DUE: Duration = Duration::from_millis(140);
-/// A leader that does not answer a beat for this long is not one any more.
+/// Reply timeout, after which the leader is presumed lost.
 const SILENCE: Duration = STAMP_DELAY;
 /// Above an MTU of 1,500 bytes, as Ceph's `osd_heartbeat_min_size` is.
 const PADDING_BYTES: usize = 2_000;
-/// How often the confirmed revision is looked at: an unmap waits for it.
+/// Poll interval for the confirmed revision, which an unmap waits for.
 const CONFIRM_POLL: Duration = Duration::from_millis(20);
-/// Between two members that do not lead: longer each time, and never the same for two of the hundreds of servers that
-/// lost their leader together. An election must not compete with them.
+/// Initial back-off between attempts to find the leader. It grows and is jittered, so that hundreds of reconnecting
+/// servers do not slow the election.
 const PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_millis(300);
 /// For fetching keys.
@@ -69,12 +69,12 @@ impl Counted {
         self.follower().observe(term, log_time, at);
     }
 
-    /// As a beat says it: 0 before the first stamp.
+    /// Returns the log time to report in a heartbeat; 0 before the first stamp.
     pub(super) fn now_ms(&self, now: MonotonicTime) -> u64 {
         self.follower().now(now).map_or(0, LogTime::get)
     }
 
-    /// How long ago a leader was heard; none before the first stamp.
+    /// Returns the age of the newest stamp, or `None` before the first.
     pub(super) fn age(&self, now: MonotonicTime) -> Option<Duration> {
         self.follower().newest().map(|(_, at)| now.since(at))
     }
@@ -84,7 +84,7 @@ impl Counted {
     }
 }
 
-/// Until the process ends, or says that it will.
+/// Sends heartbeats until the process exits or announces its shutdown.
 pub(super) async fn run(server: Arc<Server>) {
     let leaving = server.leaving.clone();
     leaving.run_until_cancelled_owned(beats(server)).await;
@@ -110,8 +110,8 @@ async fn beats(server: Arc<Server>) {
     }
 }
 
-/// Asks for what only the registered process gets, in a linearizable read. A leader answers beats from the state that it
-/// has applied, and right after its election it may lack this process's registration.
+/// Confirms a takeover with a linearizable read of the keys, which only the registered process may fetch. Heartbeats
+/// are answered from applied state, which right after an election may lack this process's registration.
 async fn is_superseded(server: &Server) -> bool {
     matches!(keys(server).await, Err(error) if error.reason() == Some(Reason::NotAllowed))
 }
@@ -146,13 +146,13 @@ async fn follow(
         answered.note(beat_sent_ms);
         server.log_time.observe(term, LogTime(log_time_ms), at);
         for device in server.devices().iter() {
-            // The next one is as good.
+            // Dropping a stamp is harmless; the next one replaces it.
             device.offer(Command::Stamp { term, log_time: LogTime(log_time_ms), at });
             let order = scrubs.iter().find(|order| order.device_id == device.own.device.0);
             let order = order.map(|order| ScrubOrder { pass: order.pass, bytes_per_second: order.bytes_per_second });
             device.offer(Command::Scrub(order));
         }
-        // Also when a thread had no room for them: a new generation signs only once all threads have it (S21).
+        // Also refetch if a thread's full queue dropped the keys: a new key signs only once all threads have it (S21).
         if (*keys != key_ids || server.newest_key() < newest_key_id) && fetch_keys(server).await {
             *keys = key_ids;
         }
@@ -160,9 +160,9 @@ async fn follow(
     Ok(())
 }
 
-/// How old a stamp that comes `now` can be. One that waited while this process was stopped, or on its way, says nothing of now,
-/// and revocations count on its age. It was made after the beat that it answers; MDMs of before do not say which that is, and
-/// then only the time since the one `before` speaks of it.
+/// Returns the maximum age of a stamp received at `now`. Revocation relies on this bound, since a process pause or the
+/// network can delay a stamp. A stamp is newer than the heartbeat that it answers; older MDMs do not identify that
+/// heartbeat, so the time since the previous reply (`before`) is used.
 fn oldest(now: MonotonicTime, before: MonotonicTime, beat_sent_ms: u64) -> Duration {
     match beat_sent_ms {
         0 => now.since(before),
@@ -170,34 +170,34 @@ fn oldest(now: MonotonicTime, before: MonotonicTime, beat_sent_ms: u64) -> Durat
     }
 }
 
-/// This process's clock since boot, as beats carry it.
+/// Returns the milliseconds since boot, as sent in heartbeats.
 fn now_ms() -> u64 {
     u64::try_from(MonotonicTime::now().since_boot().as_millis()).unwrap_or(0)
 }
 
-/// When the newest beat that has an answer was sent; at first, when the stream began.
+/// Send time of the newest answered heartbeat; initially the start of the stream.
 struct Answered(AtomicU64);
 
 impl Answered {
-    /// An answer came. MDMs of before do not say to which beat, and it counts for all.
+    /// Records a reply. Older MDMs do not identify the heartbeat, so their reply covers all sent so far.
     fn note(&self, beat_sent_ms: u64) {
         let sent = if beat_sent_ms == 0 { now_ms() } else { beat_sent_ms };
         self.0.fetch_max(sent, Ordering::Relaxed);
     }
 
-    /// Whether the beat that was sent then still has no answer.
+    /// Returns whether the heartbeat sent at `sent_ms` is still unanswered.
     fn lacks(&self, sent_ms: u64) -> bool {
         self.0.load(Ordering::Relaxed) < sent_ms
     }
 
-    /// What a beat says `now` that follows on the one sent at `before`.
+    /// Returns the time since the last answered heartbeat was sent, or 0 if the one sent at `before` was answered.
     fn unanswered_ms(&self, before: u64, now: u64) -> u64 {
         if self.lacks(before) { now.saturating_sub(self.0.load(Ordering::Relaxed)) } else { 0 }
     }
 }
 
-/// A beat each second, and at once when a revocation is newly confirmed or a device fails: its groups wait for that. Also once
-/// when the answer to a beat is overdue.
+/// Sends a heartbeat every second, and immediately when a revocation is newly confirmed or a device fails, since its
+/// PGs wait for that report. Sends one extra when a reply is overdue.
 async fn beat(server: Arc<Server>, beats: mpsc::Sender<Beat>, answered: Arc<Answered>) {
     let (mut before, mut complained, mut next_padded_ms) = (0, false, 0);
     loop {
@@ -258,13 +258,13 @@ fn device_beat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         completed_ios: device.counters.progress(),
         waiting: device.counters.waits(now),
         failed: sick.is_some(),
-        // Of a device that has not failed: what keeps it from doing its part.
+        // For a device that has not failed, any problem that impairs it.
         why: sick.or_else(|| device.counters.trouble()).unwrap_or_default(),
         resync_left_bytes: device.counters.resync_left_bytes.load(Ordering::Relaxed),
         resync_sent_bytes: device.counters.resync_sent_bytes.load(Ordering::Relaxed),
         disk_ios,
         disk_us,
-        // Before the figures that it is a claim about.
+        // Load the pass number before the counters that belong to it.
         scrub_pass: device.counters.scrub_pass.load(Ordering::Acquire),
         scrub_done: device.counters.scrub_done.load(Ordering::Relaxed),
         scrubbed_chunks: device.counters.scrubbed_chunks.load(Ordering::Relaxed),
@@ -296,7 +296,7 @@ async fn keys(server: &Server) -> Result<KeysReply, MdmError> {
     server.client.read(KEYS_PATIENCE, call).await
 }
 
-/// Gets the secrets and hands them to every data thread; whether that worked.
+/// Fetches the token secrets and offers them to every data thread. Returns whether any were fetched.
 pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
     let keys = match keys(server).await {
         Ok(reply) => reply.keys,
@@ -310,7 +310,7 @@ pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
         Some(Secret::new(KeyId(key.key_id), &bytes))
     };
     let secrets: Vec<Secret> = keys.into_iter().filter_map(secret).collect();
-    // A thread without room hangs, or gets them with the next token whose key it does not know.
+    // A thread with a full queue is either hung or gets the keys when it next sees an unknown key id.
     for device in server.devices().iter() {
         device.offer(Command::Secrets(secrets.clone()));
     }
@@ -318,7 +318,7 @@ pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
 }
 
 impl Server {
-    /// What every data thread has confirmed.
+    /// Returns the map revision that every data thread has confirmed.
     pub(super) fn confirmed(&self) -> pflex_proto::ids::Revision {
         self.roster.confirmed()
     }
@@ -329,8 +329,7 @@ impl Server {
         self.devices().iter().filter(|device| device.counters.sick(now).is_some()).count()
     }
 
-    /// The newest generation of the secret that every data thread verifies with. Without a thread there is none that
-    /// lacks one.
+    /// Returns the newest key generation that every data thread has, or `u32::MAX` if there are no threads.
     fn newest_key(&self) -> u32 {
         self.devices().iter().map(|device| device.counters.newest_key.load(Ordering::Acquire)).min().unwrap_or(u32::MAX)
     }
@@ -358,7 +357,7 @@ mod tests {
 
     use super::*;
 
-    /// A leader that knows another process, and a state that says so only after a while.
+    /// A leader that rejects this process's heartbeats, while linearizable reads confirm the takeover only later.
     #[derive(Clone)]
     struct FakeMdm {
         keys_asked: Arc<AtomicUsize>,
@@ -446,7 +445,7 @@ mod tests {
     #[test]
     fn a_stamp_is_as_old_as_the_beat_that_it_answers() {
         let at = |ms| MonotonicTime::from_start(Duration::from_millis(ms));
-        // Each answer comes 1.4 s later than the one before, and so each is more behind: only the beat tells.
+        // Each reply lags 1.4 s more than the last; only the heartbeat's send time reveals the accumulated delay.
         assert_eq!(oldest(at(10_000), at(7_600), 4_000), Duration::from_secs(6));
         assert_eq!(oldest(at(10_000), at(7_600), 0), Duration::from_millis(2_400), "an MDM of before");
         assert_eq!(

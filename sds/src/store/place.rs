@@ -1,7 +1,7 @@
-//! Questions about the layers of places that the tables answer without the disk: what volumes see and allocate, in what two
-//! of them differ, and whether there is something to merge.
+//! Queries on chunk stacks that need no disk IO: the blocks that volumes see and allocate, the differences between two
+//! volumes, and whether layers need merging.
 //!
-//! Changes of layer 0 that are not durable yet may be missing from the answers. Closed layers have none.
+//! Results may omit changes to layer 0 that are not durable yet. Closed layers have no such changes.
 
 use std::{collections::HashMap, ops::Bound};
 
@@ -15,7 +15,7 @@ use pflex_proto::{
 
 use super::{Store, blocks::BlockSet, chunk::Stable, types::BlockRange};
 
-/// All layers of one MiB of a tree.
+/// A chunk stack: all layers of one 1 MiB range of a snapshot tree.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
     /// The chunk of layer 0.
@@ -25,29 +25,29 @@ pub struct Place<'a> {
     stable: &'a Stable,
 }
 
-/// A volume for [`Place::count`].
+/// Per-volume accumulator for [`Place::count`].
 #[derive(Clone, Debug)]
 pub struct Viewer {
     view: View,
-    /// Whether it is a snapshot that nobody writes.
+    /// Whether the volume is a read-only snapshot.
     frozen: bool,
     deletion: Deletion,
-    /// The blocks with data that it sees in the places counted so far.
+    /// The data blocks visible to the volume in the chunk stacks counted so far.
     pub blocks: u64,
-    /// Its part of the space of these places.
+    /// The volume's share of the space of those chunk stacks.
     pub space: VolumeCensus,
 }
 
 /// What [`Tree::settle`] would do to the living layers if one volume were deleted.
 #[derive(Clone, Debug, Default)]
 struct Deletion {
-    /// This layer would belong to nobody.
+    /// The layer that no volume would reference.
     dropped: Option<LayerId>,
     /// The lower layer would merge into the upper one, whose view this is.
     merged: Option<([LayerId; 2], View)>,
 }
 
-/// What one layer says.
+/// The written and zeroed blocks of one layer.
 struct Said {
     layer: LayerId,
     written: BlockSet,
@@ -55,7 +55,7 @@ struct Said {
 }
 
 impl Viewer {
-    /// One for each volume of a tree, given by its head and whether it is frozen.
+    /// Creates an accumulator for each volume of a tree, given as (head layer, frozen).
     pub fn all(tree: &Tree, volumes: &[(LayerId, bool)]) -> Vec<Self> {
         let mut users: HashMap<LayerId, usize> = HashMap::new();
         volumes.iter().for_each(|(head, _)| *users.entry(*head).or_default() += 1);
@@ -87,19 +87,19 @@ impl Viewer {
 }
 
 impl Store {
-    /// The places from this one on, in the order of trees and offsets.
+    /// Iterates over the chunk stacks starting at `from`, ordered by tree and offset.
     pub fn places(&self, from: Bound<ChunkId>) -> impl Iterator<Item = Place<'_>> {
         let entries = self.chunks.range((from, Bound::Unbounded));
         entries.map(|(id, entry)| Place { id: *id, pg: entry.pg, stable: entry.shown() })
     }
 
-    /// The places of one tree from this one on.
+    /// Iterates over the chunk stacks of one tree, starting at `first`.
     pub fn places_of_tree(&self, first: ChunkId) -> impl Iterator<Item = Place<'_>> {
         let tree: VtreeId = first.vtree;
         self.places(Bound::Included(first)).take_while(move |place| place.id.vtree == tree)
     }
 
-    /// A place, if anything is known of it.
+    /// Returns the chunk stack `id`, if the store has it.
     pub fn place(&self, id: ChunkId) -> Option<Place<'_>> {
         self.places(Bound::Included(id)).next().filter(|place| place.id == id)
     }
@@ -112,24 +112,24 @@ impl Place<'_> {
         (self.stable.written.len() + above.map(|layer| layer.held().len()).sum::<usize>()) as u64
     }
 
-    /// Blocks that it takes of the device: layer 0 has a whole unit, however little of it is written.
+    /// Returns the device blocks allocated. Layer 0 occupies a whole unit, however little of it is written.
     pub fn allocated_blocks(&self) -> u64 {
         self.blocks() + self.unwritten_blocks()
     }
 
-    /// The layers that say something here, in rising order.
+    /// Returns the layers present in this chunk stack, in ascending order.
     pub fn layers(&self) -> impl Iterator<Item = LayerId> {
         let base = (!self.stable.written.is_empty()).then_some(LayerId(0));
         base.into_iter().chain(self.stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number))
     }
 
-    /// Whether merging by this tree would change it.
+    /// Returns whether `tree` calls for a layer merge in this chunk stack.
     pub fn is_unmerged(&self, tree: &Tree) -> bool {
         !tree.gone.is_empty() && tree.next_merge(&self.layers().collect::<Vec<_>>(), self.id.index).is_some()
     }
 
-    /// Adds this place to the figures of each volume of its tree. Each allocated block counts for one volume: the first that
-    /// sees it. Returns how many blocks no writable volume sees.
+    /// Adds this chunk stack to the usage of each volume of its tree. Each allocated block is charged to the first
+    /// volume that sees it. Returns the number of blocks that no writable volume sees.
     pub fn count(&self, tree: &Tree, viewers: &mut [Viewer]) -> u64 {
         let said = self.said();
         let living: Vec<Counts> = said.iter().map(|said| tree.counts(said.layer)).collect();
@@ -154,21 +154,22 @@ impl Place<'_> {
             space.reclaimable_blocks += self.freed_by(deletion, &said, &living);
         }
         let total = |sets: &[BlockSet]| sets.iter().map(|blocks| blocks.len() as u64).sum::<u64>();
-        // What nobody sees: the unwritten part of the unit, and blocks that every branch of a fork has overwritten.
+        // Charge blocks that no volume sees: the unwritten part of the unit, and blocks overwritten in every branch of
+        // a fork.
         if let Some(viewer) = viewers.get_mut(first_of_base.or(first).unwrap_or(0)) {
             viewer.space.allocated_blocks += self.allocated_blocks() - total(&charged);
         }
         self.blocks() - total(&in_use)
     }
 
-    /// The first block from this one on in which a volume sees data.
+    /// Returns the first block at or after `from` that has data in `view`.
     pub fn first_data(&self, view: &View, from: u16) -> Option<u16> {
         let said = self.said();
         let data = self.seen(&said, view).filter(|seen| !seen.is_empty());
         data.filter_map(|seen| seen.iter().find(|block| *block >= from)).min()
     }
 
-    /// The blocks whose data two volumes do not take from the same layer, a bit each.
+    /// Returns a bitmap of the blocks that the two views read from different layers.
     pub fn differences(&self, one: &View, other: &View) -> [u64; BLOCK_WORDS] {
         let said = self.said();
         let both = self.seen(&said, one).zip(self.seen(&said, other));
@@ -180,7 +181,8 @@ impl Place<'_> {
         if has_unit { u64::from(BLOCKS_PER_CHUNK) - self.stable.written.len() as u64 } else { 0 }
     }
 
-    /// The blocks that merging would free here after a deletion. `living` has what each layer of `said` counts as now.
+    /// Returns the blocks that merging would free after a deletion. `living` maps each layer of `said` to its live
+    /// layer.
     fn freed_by(&self, deletion: &Deletion, said: &[Said], living: &[Counts]) -> u64 {
         let (mut freed, mut covered) = (0, BlockSet::EMPTY);
         for (said, living) in said.iter().zip(living) {
@@ -211,7 +213,7 @@ impl Place<'_> {
         freed
     }
 
-    /// The newest layer first.
+    /// Returns the block sets of each layer, newest first.
     fn said(&self) -> Vec<Said> {
         let above = self.stable.layers.iter().flat_map(|layers| layers.all.iter().rev());
         let above = above.map(|layer| Said { layer: layer.number, written: layer.written(), zeroed: layer.zeroed });
@@ -226,7 +228,7 @@ impl Place<'_> {
                 return BlockSet::EMPTY;
             };
             if !range.is_whole() {
-                // An end that hides part of this layer hides as much of all lower ones.
+                // A size limit that hides part of this layer hides the same part of all lower layers.
                 uncovered.intersect(&BlockSet::of(range));
             }
             let mut seen = said.written;
@@ -252,7 +254,7 @@ mod tests {
         types::{LayerRun, Run},
     };
 
-    /// One place of a tree, and the head of each volume with whether it is frozen.
+    /// One chunk stack, its tree, and each volume's (head layer, frozen).
     #[derive(Clone, Default)]
     struct Subject {
         stable: Stable,

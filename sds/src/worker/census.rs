@@ -1,8 +1,7 @@
-//! Counts what each volume sees and allocates, what each tree holds and how large each replica is, a slice of the places with
-//! each tick.
+//! Usage accounting: computes the space of each volume, tree and replica, scanning a batch of chunk stacks per tick.
 //!
-//! For volumes and trees a device counts the groups that it leads, so the leader's sum is that of one copy. The figures are
-//! computed from the places each time and never kept as counters, which could drift. An idle device counts nothing.
+//! Volume and tree usage covers only the PGs for which this device is primary, so the MDM's sum counts one copy. Usage
+//! is recomputed by each scan rather than kept in counters, which could drift. An idle device does not scan.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -20,18 +19,19 @@ use pflex_proto::{
 use super::worker::Worker;
 use crate::store::{Place, Viewer};
 
-/// A tick looks at so many places without layers, in about 0.1 ms: a TiB in a minute. Places with layers count more.
+/// Single-layer chunk stacks scanned per tick, in about 0.1 ms (1 TiB a minute). Layered stacks cost more.
 const WORK_PER_TICK: usize = 1024;
-/// Between two counts: a second, and a tick more for so many volumes of the cluster, because the leader hears every count.
+/// Pause between scans: one second, plus a tick per `VOLUMES_PER_REST_TICK` volumes, since every result goes to the MDM
+/// leader.
 const REST_TICKS: usize = 20;
 const VOLUMES_PER_REST_TICK: usize = 50;
 
-/// See the module.
+/// The usage accounting state of one device.
 #[derive(Debug, Default)]
 pub(super) struct Census {
     running: Option<Count>,
     rest_ticks: usize,
-    /// The map and the number of the store's changes when the last count began.
+    /// The map revision and the store's change count when the last scan began.
     counted: (Revision, u64),
 }
 
@@ -42,9 +42,9 @@ struct Count {
     pool: Option<PoolId>,
     led: HashSet<PgId>,
     next: Bound<ChunkId>,
-    /// The volumes of each tree with layers that is still to come.
+    /// The volumes of each layered tree not yet scanned.
     volumes: HashMap<VtreeId, Vec<VolumeId>>,
-    /// The tree that it is at; its volumes, the oldest first; and a viewer for each.
+    /// The tree being scanned; its volumes, oldest first; and an accumulator for each.
     tree: Option<VtreeId>,
     viewed: Vec<VolumeId>,
     viewers: Vec<Viewer>,
@@ -52,7 +52,7 @@ struct Count {
 }
 
 impl Worker {
-    /// Every tick.
+    /// Advances the scan by one tick's work.
     pub(super) fn count_places(&mut self) {
         let Some(mut count) = self.census.running.take().or_else(|| self.begin_count()) else { return };
         let mut work = 0;
@@ -70,7 +70,7 @@ impl Worker {
         }
         self.census.rest_ticks = REST_TICKS + count.map.volumes.len() / VOLUMES_PER_REST_TICK;
         if count.found.trees.values().any(|tree| tree.unmerged_chunks > 0) {
-            // If all of them are busy again, nothing changes, and they must still be tried once more.
+            // Force another scan: if all unmerged chunks are busy again, no store change would trigger a retry.
             self.census.counted = Default::default();
         }
         self.counters.census.send_replace(count.found);
@@ -106,7 +106,7 @@ impl Worker {
 }
 
 impl Count {
-    /// Returns how much work it was.
+    /// Counts one chunk stack and returns the work units spent.
     fn add(&mut self, place: Place<'_>) -> usize {
         self.add_to_replica(place);
         let (id, is_led) = (place.id.vtree, self.led.contains(&place.pg));
@@ -134,11 +134,11 @@ impl Count {
             found.blocks += place.blocks();
             found.snapshot_blocks += place.count(&tree.layers, &mut self.viewers);
         }
-        // Some 32 pairs of a layer and a volume take as long as a place without layers.
+        // About 32 (layer, volume) pairs cost as much as one single-layer chunk stack.
         1 + usize::from(is_led) * place.layers().count() * self.viewers.len() / 32
     }
 
-    /// Goes by the hash, because a place names its old placement group for a while after a PG split.
+    /// Finds the PG by hash, because a chunk stack names its old PG for a while after a PG split.
     fn add_to_replica(&mut self, place: Place<'_>) {
         let is_own = Some(place.pg.pool) == self.pool;
         let index = is_own.then(|| pg_of(place.id.vtree, place.id.index, self.found.pool_pg_count).0);
