@@ -1,4 +1,4 @@
-//! The console's HTTP API as a program uses it; the command line is one.
+//! Client of the console's HTTP API, used by the command line.
 
 use std::time::Duration;
 
@@ -9,32 +9,32 @@ use ureq::{Agent, http::Response};
 
 use crate::http;
 
-/// Of an answer: all alerts that are kept have less.
+/// Maximum response size; enough for the whole alert history.
 const MOST_ANSWER_BYTES: u64 = 64 << 20;
 
-/// Why there is no answer, or not the one that was wanted.
+/// Why a call to the console failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Where the console is said to be.
+    /// The console's address is invalid or insecure.
     #[error("{0}")]
     Address(String),
-    /// It answered, and did not do it.
+    /// The console returned an error.
     #[error("{why}")]
     Refused {
-        /// Of HTTP.
+        /// The HTTP status.
         status: u16,
-        /// For people.
+        /// The error message.
         why: String,
     },
-    /// It did not answer in time: what was asked for may have happened.
+    /// The request timed out; it may have been executed.
     #[error("the console at {0} did not answer in time")]
     TimedOut(String),
-    /// Nobody is there.
+    /// The connection failed.
     #[error("no console answers at {at}")]
     Unreachable {
-        /// Where.
+        /// The console's address.
         at: String,
-        /// Why.
+        /// The transport error.
         #[source]
         source: Box<ureq::Error>,
     },
@@ -46,12 +46,12 @@ pub enum CallError {
         /// The verifier's reason.
         why: rustls::CertificateError,
     },
-    /// Something else answers there.
+    /// The server at this address is not a pflex console.
     #[error("what answers at {0} is no console")]
     NoConsole(String),
 }
 
-/// A console at an address. Each call says who calls.
+/// An HTTP client for one console. Each call carries a bearer token.
 #[derive(Clone, Debug)]
 pub struct ConsoleClient {
     agent: Agent,
@@ -59,11 +59,12 @@ pub struct ConsoleClient {
 }
 
 impl ConsoleClient {
-    /// `address` is like `https://console.example.org`, or `http://127.0.0.1:5000` on this host; nothing is asked yet.
-    /// The CAs in `cluster_ca` (PEM, possibly empty) are trusted beside those of this host.
+    /// Creates a client without connecting. `address` is like `https://console.example.org`, or `http://127.0.0.1:5000`
+    /// on this host. The CAs in `cluster_ca` (PEM, possibly empty) are trusted beside those of this host.
     ///
     /// # Errors
-    /// [`CallError::Address`] if it is none, or if others could read the token on its way there.
+    /// [`CallError::Address`] if the address is invalid, or is plain HTTP to another host, which would expose the
+    /// token.
     pub fn new(address: &str, cluster_ca: &[u8], patience: Duration) -> Result<Self, CallError> {
         let url = http::parse_address(address).map_err(CallError::Address)?;
         if url.scheme_str() == Some("http") && !http::is_local(&url) {
@@ -75,7 +76,7 @@ impl ConsoleClient {
         Ok(Self { agent, url: address.trim_end_matches('/').to_owned() })
     }
 
-    /// Reads something: `path` is below `/api/v1/`.
+    /// Sends a GET request; `path` is relative to `/api/v1/`.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -84,7 +85,7 @@ impl ConsoleClient {
         self.answer(spawn_blocking(move || read(request.call()?)).await)
     }
 
-    /// Does something, with its values as a JSON object.
+    /// Sends a POST request with `values` as its JSON body.
     ///
     /// # Errors
     /// See [`CallError`].

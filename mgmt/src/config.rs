@@ -1,4 +1,4 @@
-//! The configuration of a console: as written in its file, and as checked.
+//! The console's configuration, raw and validated.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -8,28 +8,27 @@ use pflex_common::{
 };
 use serde::{Deserialize, Serialize};
 
-/// As written. Only `mdm` and `data_dir` have no default.
+/// The configuration file. Only `mdm` and `data_dir` have no default.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
-    /// What the cluster's events call it.
+    /// The console's name in cluster events.
     #[serde(default = "default_name")]
     pub name: String,
-    /// MDMs, host:port. It learns of the others.
+    /// Seed MDMs, as host:port; the others are discovered.
     pub mdm: Vec<Endpoint>,
     /// Where `mgmt.db` is.
     pub data_dir: PathBuf,
     /// Where browsers connect.
     #[serde(default = "default_listen")]
     pub listen: Endpoint,
-    /// The IP address of a proxy in front that speaks TLS with browsers. Only what comes from there has a browser's address in
-    /// `X-Forwarded-For`.
+    /// The IP address of a TLS-terminating reverse proxy. `X-Forwarded-For` is trusted only from this address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_proxy: Option<String>,
-    /// Who does nothing for so long has to log in again.
+    /// Idle time after which a session expires.
     #[serde(default = "default_idle_s")]
     pub idle_timeout_s: u64,
-    /// A file with a key of the cluster, for what the console reads by itself. A cluster that is open to everybody needs none.
+    /// A file with an API key for the console's own polling. Not needed if the cluster requires no authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
     /// The version that the PowerFlex API reports; 3.6 if there is none.
@@ -49,10 +48,10 @@ const fn default_idle_s() -> u64 {
     30 * 60
 }
 
-/// Less ends a session while its owner reads a page; more is no time-out.
+/// Allowed idle timeouts. A shorter one would expire while a user reads a page.
 const IDLE_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3_600;
 
-/// As checked.
+/// The validated configuration.
 #[derive(Clone, Debug)]
 pub struct MgmtConfig {
     pub(crate) name: String,
@@ -65,19 +64,19 @@ pub struct MgmtConfig {
     pub(crate) powerflex_version: String,
 }
 
-/// What is wrong with a configuration: what, which, and what to do.
+/// An invalid setting; the message names it and the fix.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// Nobody to ask.
+    /// No MDM is listed.
     #[error("`mdm` is empty; give at least one HOST:PORT")]
     NoMdm,
-    /// A name that cannot be one.
+    /// The name is invalid.
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
-    /// A time-out that is none.
+    /// The idle timeout is out of range.
     #[error("`idle_timeout_s` is {0}; give {least} to {most} seconds", least = IDLE_S.start(), most = IDLE_S.end())]
     Idle(u64),
-    /// A proxy that no connection could be from.
+    /// The proxy is not a specific IP address.
     #[error("`tls_proxy` is {}; give the IP address from which the proxy connects, like 127.0.0.1", quoted(.0))]
     TlsProxy(String),
     /// A version at which clients would refuse to work, or speak another API.
@@ -86,7 +85,7 @@ pub enum ConfigError {
 }
 
 impl ConfigFile {
-    /// Checks it.
+    /// Validates the configuration.
     ///
     /// # Errors
     /// See [`ConfigError`].

@@ -1,5 +1,5 @@
-//! The process: opens its file, reads the cluster, serves pages. Order at the start: the port is taken and the file opened
-//! before anything is asked of the cluster, so that what only the configuration can mend is said at once.
+//! The console daemon: opens the database, polls the cluster, serves pages. It binds the port and opens the database
+//! before contacting the cluster, so that configuration errors are reported at once.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -29,34 +29,34 @@ use crate::{
 /// Why the console does not run.
 #[derive(Debug, thiserror::Error)]
 pub enum MgmtError {
-    /// Its own file.
+    /// The database cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Its port.
+    /// The port cannot be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// Its certificate.
+    /// The HTTPS certificate is unusable.
     #[error(transparent)]
     Https(#[from] HttpsError),
-    /// The key for what it reads by itself.
+    /// The API key file cannot be read.
     #[error("cannot read the key in {path}")]
     Key {
-        /// Which file.
+        /// The key file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// What stands there instead of a key.
+    /// The key file does not contain an API key.
     #[error("{path} has no key of the cluster")]
     NoKey {
-        /// Which file.
+        /// The key file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         #[source]
         source: ParseBearerError,
     },
-    /// The server ended.
+    /// The HTTP server failed.
     #[error("cannot serve pages")]
     Serve(#[from] io::Error),
 }
@@ -108,7 +108,7 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
     let gateway = Gateway::new(config.powerflex_version);
     let app = App { gateway, monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, followers };
     let pages = router(Arc::new(app)).into_make_service_with_connect_info::<Neighbour>();
-    // Pages that follow the cluster would keep a graceful end waiting; nothing is lost when they are cut off.
+    // No graceful shutdown: open event streams would block it, and dropping them loses nothing.
     let served = tokio::select! {
         served = axum::serve(Connections::of(listener, tls)?, pages).into_future() => served,
         () = shutdown.cancelled() => Ok(()),

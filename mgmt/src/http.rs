@@ -1,5 +1,4 @@
-//! HTTP to others, as webhooks and the command line need it: to whom this host trusts, for a bounded time, and never led
-//! elsewhere by an answer.
+//! Outbound HTTP for webhooks and the command line, with this host's trusted CAs, a timeout, and no redirects.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -10,11 +9,12 @@ use ureq::{
     tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem},
 };
 
-/// Where Debian, Red Hat and Alpine keep them.
+/// The system CA bundles of Debian, Red Hat and Alpine.
 const AUTHORITIES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// Waits so long for a whole answer. Any status is an answer. Which proxy is used depends on the address: see [`proxy_to`].
+/// Builds an agent whose timeout covers the whole response. No HTTP status is an error. Choose `proxy` with
+/// [`proxy_to`].
 pub(crate) fn agent(patience: Duration, proxy: Option<Proxy>, trusted: &[Authority]) -> Agent {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = TlsConfig::builder()
@@ -22,23 +22,23 @@ pub(crate) fn agent(patience: Duration, proxy: Option<Proxy>, trusted: &[Authori
         .root_certs(RootCerts::new_with_certs(trusted))
         .unversioned_rustls_crypto_provider(provider)
         .build();
-    // A redirect could lead what is sent to where nobody configured it.
+    // A redirect could send the request to a host that was never configured.
     let config = Agent::config_builder().tls_config(tls).timeout_global(Some(patience)).max_redirects(0);
     config.http_status_as_error(false).proxy(proxy).build().into()
 }
 
-/// The proxy that the environment names. There is none to this host: elsewhere its own address means another one, and what is sent
-/// there may be a token that must not leave the host.
+/// Returns the environment's proxy for `url`. Local addresses bypass it: they would mean the proxy's host, and the
+/// request may carry a token that must not leave this one.
 pub(crate) fn proxy_to(url: &Uri) -> Option<Proxy> {
     if is_local(url) { None } else { crate::proxy::for_url(url, |name| std::env::var(name).ok()) }
 }
 
-/// Whether only this host hears what is sent there.
+/// Whether `url` points to this host.
 pub(crate) fn is_local(url: &Uri) -> bool {
     url.host().is_some_and(|host| Endpoint::new(host, 0).is_local())
 }
 
-/// An address that somebody typed.
+/// Parses a user-supplied HTTP or HTTPS URL.
 pub(crate) fn parse_address(url: &str) -> Result<Uri, String> {
     let uri: Uri = url.parse().map_err(|error| format!("“{url}” is no address: {error}"))?;
     if !matches!(uri.scheme_str(), Some("http" | "https")) || uri.host().is_none() {
@@ -47,11 +47,11 @@ pub(crate) fn parse_address(url: &str) -> Result<Uri, String> {
     Ok(uri)
 }
 
-/// Somebody who signs certificates, as this host knows them.
+/// A trusted CA certificate.
 pub(crate) type Authority = Certificate<'static>;
 
-/// Whom this host trusts, so that a company's own authority works. None where there is no such file: then only what needs no
-/// certificate does.
+/// Loads this host's trusted CAs, including private ones. Without a CA bundle the list is empty and only plain HTTP
+/// works.
 pub(crate) fn authorities() -> Vec<Authority> {
     let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
     let pem = named.into_iter().chain(AUTHORITIES.map(PathBuf::from)).find_map(|path| read_pem(&path).ok());
@@ -62,7 +62,7 @@ pub(crate) fn authorities() -> Vec<Authority> {
 pub(crate) fn authorities_in(pem: &[u8]) -> Vec<Authority> {
     let items = parse_pem(pem);
     let known = items.filter_map(|item| if let Ok(PemItem::Certificate(one)) = item { Some(one) } else { None });
-    // One that cannot be read must not take the others with it.
+    // Skip unusable certificates, so that one does not invalidate the bundle.
     known.filter(|one| rustls::RootCertStore::empty().add(one.der().into()).is_ok()).collect()
 }
 

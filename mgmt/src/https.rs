@@ -20,10 +20,10 @@ const GENERATED_SUBJECT: &str = "CN=rcgen self signed cert";
 /// Why the console has no certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpsError {
-    /// None could be made.
+    /// Generating the self-signed certificate failed.
     #[error("cannot make a certificate for HTTPS")]
     Make(#[from] rcgen::Error),
-    /// It could not be stored.
+    /// Storing the generated certificate or key failed.
     #[error(transparent)]
     Store(#[from] DurableError),
     /// The files cannot be used.

@@ -1,8 +1,8 @@
-//! The console: what the cluster says of itself, as pages, alerts and an HTTP API. Nothing depends on it: its loss costs the
-//! console and nothing else, it catches up by itself, and several can run.
+//! The management console: web pages, alerts and an HTTP API for the cluster. No other component depends on it, it
+//! catches up after downtime, and several instances can run.
 //!
-//! It knows the cluster by gRPC alone. What it keeps in its own SQLite file is about people (sessions, acknowledgements) and
-//! about the past (alerts, samples).
+//! The console reaches the cluster only by gRPC. Its SQLite file holds user state (sessions, acknowledgements) and
+//! history (alerts, samples).
 //!
 //! Reading order: [`config`], [`daemon`]; without I/O [`show`], [`samples`], [`alert`]; then [`store`], [`cluster`] (what is
 //! read, and calls for a viewer), [`http`], [`notify`], [`login`], [`https`], [`web`], [`gateway`].

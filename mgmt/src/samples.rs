@@ -1,8 +1,8 @@
-//! What is measured over time, and how it is thinned out: pure. Fine samples are kept for hours, coarse ones for a year.
+//! Metric history and its downsampling; pure. Fine samples are kept for hours, coarse ones for a year.
 //!
 //! A coarse point has the mean of the fine ones and the highest of them, so that a peak is still there when its samples are gone.
 
-/// What is kept over time.
+/// A metric whose history is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Metric {
     /// Requests of applications per second.
@@ -11,13 +11,13 @@ pub(crate) enum Metric {
     /// Bytes of applications per second.
     ReadBytesPerSecond,
     WrittenBytesPerSecond,
-    /// What half and what 99 of 100 requests took at most, in microseconds.
+    /// Median (and, below, 99th percentile) request latency, in microseconds.
     LatencyP50,
     LatencyP99,
     /// Bytes that clients can store, and have stored.
     CapacityBytes,
     UsedBytes,
-    /// 0: ok, 1: degraded, 2: critical, 3: nobody answered.
+    /// 0: ok, 1: degraded, 2: critical, 3: unresponsive.
     Health,
 }
 
@@ -34,7 +34,7 @@ impl Metric {
         Self::Health,
     ];
 
-    /// As it is stored: never another number.
+    /// Returns the code stored in the database. Codes must never change.
     pub(crate) const fn code(self) -> i64 {
         match self {
             Self::ReadsPerSecond => 1,
@@ -49,7 +49,7 @@ impl Metric {
         }
     }
 
-    /// In addresses and files.
+    /// Returns the name used in URLs and files.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::ReadsPerSecond => "reads_per_second",
@@ -65,12 +65,12 @@ impl Metric {
     }
 }
 
-/// Samples of one fineness.
+/// A retention tier: samples of one resolution.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Tier {
-    /// Between two of them.
+    /// Interval between samples.
     pub(crate) span_s: u64,
-    /// How long one is kept.
+    /// Retention time.
     pub(crate) kept_s: u64,
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct Point {
     pub(crate) most: f64,
 }
 
-/// One point for each span that has any. `points` are of one metric, oldest first.
+/// Downsamples to one point per non-empty span. `points` are of one metric, oldest first.
 pub(crate) fn thin_out(points: &[Point], span_s: u64) -> Vec<Point> {
     let spans = points.chunk_by(|a, b| a.at_s / span_s == b.at_s / span_s);
     let one = |span: &[Point]| Point {
@@ -106,7 +106,7 @@ pub(crate) fn thin_out(points: &[Point], span_s: u64) -> Vec<Point> {
     spans.map(one).collect()
 }
 
-/// Shorter histories say nothing of tomorrow.
+/// Minimum history needed for a forecast.
 const LEAST_TREND_S: u64 = 3_600;
 
 /// Seconds until `capacity` is used, if use goes on as between the first and the last point; none if it does not grow.

@@ -1,18 +1,18 @@
-//! Which alerts are open: each is raised once, however often it is found, may be acknowledged, and is resolved by itself when
-//! it is not found any more. What changed is handed out, for the history and for those who are told.
+//! Tracks open alerts. Each is raised once however often it is found, can be acknowledged, and resolves when it is no
+//! longer found. Changes are returned for the history and for notifications.
 
 use std::collections::BTreeMap;
 
 use super::{Alert, Finding, Rule};
 
-/// Alerts that are open at a time. A cluster where more is wrong than this has said enough.
+/// Maximum number of open alerts; further findings are dropped.
 const MOST_OPEN: usize = 1_000;
 
 /// What happened to an alert.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
     Raised(Alert),
-    /// Its text is another one, or it is less bad; nobody is told again.
+    /// The text changed or the severity fell; no notification is sent.
     Updated(Alert),
     /// A warning became critical.
     Worse(Alert),
@@ -32,7 +32,7 @@ impl Change {
     }
 }
 
-/// The open alerts, by what they are about.
+/// The open alerts, by rule and object.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     open: BTreeMap<(Rule, String), Alert>,
@@ -40,13 +40,13 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Goes on with those that were open when the console ended.
+    /// Resumes with the alerts that were open when the console stopped.
     pub(crate) fn new(open: Vec<Alert>, next_id: u64) -> Self {
         let open = open.into_iter().map(|alert| ((alert.finding.rule, alert.finding.object.clone()), alert)).collect();
         Self { open, next_id }
     }
 
-    /// The worst first, and of those the newest.
+    /// Returns the open alerts, most severe first, then newest first.
     pub(crate) fn open(&self) -> Vec<Alert> {
         let mut alerts: Vec<_> = self.open.values().cloned().collect();
         alerts.sort_by_key(|alert| std::cmp::Reverse((alert.finding.severity, alert.id)));
@@ -57,7 +57,7 @@ impl Ledger {
         self.open.contains_key(&(rule, object.to_owned()))
     }
 
-    /// The cluster was read, and this is all that is wrong.
+    /// Applies the complete findings of one poll and resolves every other alert.
     pub(crate) fn settle(&mut self, findings: Vec<Finding>, now_ms: u64) -> Vec<Change> {
         let found: std::collections::BTreeSet<_> =
             findings.iter().map(|finding| (finding.rule, finding.object.clone())).collect();
@@ -72,14 +72,14 @@ impl Ledger {
         changes
     }
 
-    /// One thing is wrong, and of all others nothing is known: they stay as they were.
+    /// Raises or updates one alert and leaves all others unchanged.
     pub(crate) fn find(&mut self, finding: Finding, now_ms: u64) -> Option<Change> {
         let key = (finding.rule, finding.object.clone());
         if let Some(alert) = self.open.get_mut(&key) {
             if alert.finding == finding {
                 return None;
             }
-            // Who acknowledged a warning has not seen that it is critical now.
+            // Acknowledging a warning does not cover its escalation to critical.
             let is_worse = finding.severity > alert.finding.severity;
             if is_worse {
                 alert.acknowledged = None;
@@ -97,7 +97,7 @@ impl Ledger {
         Some(Change::Raised(alert))
     }
 
-    /// Somebody sees to it. None if no such alert is open; nothing changes if somebody did before.
+    /// Acknowledges an alert; the first acknowledgement is kept. Returns `None` if no such alert is open.
     pub(crate) fn acknowledge(&mut self, id: u64, who: &str, now_ms: u64) -> Option<Change> {
         let alert = self.open.values_mut().find(|alert| alert.id == id)?;
         if alert.acknowledged.is_none() {

@@ -1,4 +1,4 @@
-//! Alerts: what is wrong ([`rules`]), and what became of it ([`ledger`]). Pure: readings and times are arguments.
+//! Alerts: fault detection ([`rules`]) and alert lifecycle ([`ledger`]). Pure: readings and times are arguments.
 
 mod ledger;
 mod rules;
@@ -6,12 +6,11 @@ mod rules;
 pub(crate) use ledger::{Change, Ledger};
 pub(crate) use rules::{Rule, findings};
 
-/// How bad it is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Severity {
-    /// Somebody should look today.
+    /// Needs an operator's attention today.
     Warning,
-    /// Data is out of reach, or one more fault would put it there.
+    /// Data is unavailable, or one more fault would make it so.
     Critical,
 }
 
@@ -23,17 +22,17 @@ impl Severity {
         }
     }
 
-    /// Of a word that was stored or that the cluster said; an unknown one is no reason to be calm.
+    /// Parses a stored or reported severity; an unknown one counts as critical.
     pub(crate) fn of(word: &str) -> Self {
         if word == "warning" { Self::Warning } else { Self::Critical }
     }
 }
 
-/// Something that is wrong now.
+/// A fault found by a rule.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Finding {
     pub(crate) rule: Rule,
-    /// `pool fast`; with the rule it says whether two findings are the same.
+    /// The affected object, like `pool fast`. Rule and object together identify a finding.
     pub(crate) object: String,
     pub(crate) severity: Severity,
     /// A sentence with the values in it, which may change while the alert is open.
@@ -47,7 +46,7 @@ pub(crate) struct Alert {
     pub(crate) finding: Finding,
     /// Wall clock of the console, like all times here.
     pub(crate) raised_at_ms: u64,
-    /// By whom and when.
+    /// The acknowledging user and the time.
     pub(crate) acknowledged: Option<(String, u64)>,
     pub(crate) resolved_at_ms: Option<u64>,
 }

@@ -1,7 +1,7 @@
-//! What is wrong with a cluster, from one reading of it.
+//! Alert rules, evaluated on one poll of the cluster.
 //!
-//! Each rule finds one kind of fault. What the cluster itself holds against an object that no rule speaks of is found by
-//! [`Rule::Reason`], so that nothing it says is lost.
+//! Each rule detects one kind of fault. [`Rule::Reason`] reports the cluster's health reasons for objects that no other
+//! rule covers, so that none is lost.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,12 @@ use crate::{
 
 macro_rules! rules {
     ($($(#[$doc:meta])* $name:ident = $word:literal,)*) => {
-        /// What kind of fault.
+        /// The kind of fault that an alert reports.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub(crate) enum Rule { $($(#[$doc])* $name,)* }
 
         impl Rule {
-            /// As it is stored and shown.
+            /// Returns the rule's stored and displayed name.
             pub(crate) const fn word(self) -> &'static str {
                 match self { $(Self::$name => $word),* }
             }
@@ -35,46 +35,46 @@ macro_rules! rules {
 rules! {
     /// No MDM answers the console.
     Silent = "cluster-silent",
-    /// One more lost MDM, and nothing can be changed any more.
+    /// Losing one more MDM would lose quorum.
     Quorum = "quorum-at-risk",
-    /// A server is not heard, or its process has ended.
+    /// A server sends no heartbeats, or its process has exited.
     Server = "server-down",
-    /// A client that has volumes is not heard.
+    /// A client with mapped volumes is unresponsive.
     Client = "client-down",
-    /// Data that nobody can read or write now.
+    /// Some data can be neither read nor written.
     Unavailable = "unavailable",
-    /// One more lost disk, and data is gone.
+    /// Losing one more disk would lose data.
     Redundancy = "no-redundancy",
     Degraded = "degraded",
     Capacity = "capacity",
-    /// Writes to new places are refused.
+    /// Writes that need new space are refused.
     NoRoom = "no-room",
-    /// Copies are missing, and nothing fills them.
+    /// Replicas are missing and the rebuild makes no progress.
     Rebuild = "rebuild-stuck",
     Scrub = "scrub-errors",
     Audit = "audit-chain-broken",
-    /// A component's clock is not the leader's.
+    /// A component's clock differs from the MDM leader's.
     Clock = "clock-off",
-    /// A certificate ends soon, and who shows it is then refused.
+    /// A certificate expires soon; peers will then reject its holder.
     Certificate = "certificate-ends",
     /// A snapshot that is due cannot be taken.
     Schedule = "schedule-failing",
-    /// Whatever else the cluster says.
+    /// Any other health reason reported by the cluster.
     Reason = "cluster-reason",
 }
 
 /// Percent of a pool's capacity, for an MDM of release 0.3.0. Later ones report the stage.
 const FULL_WARNING: u64 = 80;
 const FULL_CRITICAL: u64 = 90;
-/// An alert that is open stays so until this much below its threshold: one write more or less is no news.
+/// Hysteresis: an open capacity alert resolves only this many percentage points below its threshold.
 const FULL_SLACK: u64 = 2;
-/// A rebuild that has waited so long does not wait for a restart: the cluster itself gives a lost server ten minutes.
+/// A rebuild that waits this long is stuck: the cluster waits only ten minutes for a lost server to return.
 const STUCK_MS: u64 = 15 * 60_000;
 const HOUR_MS: u64 = 3_600_000;
-/// Time to have a certificate signed by others.
+/// Lead time needed to get a certificate signed by an external CA.
 const CERTIFICATE_SOON_MS: u64 = 21 * 24 * HOUR_MS;
 
-/// All that is wrong. `was_open` says what was wrong before.
+/// Evaluates all rules. `was_open` tells whether an alert is already open, for hysteresis.
 pub(crate) fn findings(reading: &Reading, was_open: impl Fn(Rule, &str) -> bool) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
     found.extend(quorum(reading));
@@ -89,7 +89,7 @@ pub(crate) fn findings(reading: &Reading, was_open: impl Fn(Rule, &str) -> bool)
     found.extend(audit(reading));
     found.extend(schedules(reading));
     add_reasons(reading, &mut found);
-    // These have nothing to do with what else is wrong with the same object.
+    // Added last: these are independent of other faults of the same object.
     found.extend(clocks(reading));
     found.extend(reading.certificates.known.iter().filter_map(|one| certificate(one, reading.taken_at_ms)));
     found
@@ -100,7 +100,7 @@ fn schedules(reading: &Reading) -> impl Iterator<Item = Finding> {
     reasons.map(|reason| finding(Rule::Schedule, &reason.object, Severity::Warning, &reason.why))
 }
 
-/// The cluster says it in words only. Should they change, the alert is a [`Rule::Reason`], and nothing is lost.
+/// Detects clock skew by the reason's text. If that text changes, the alert falls back to [`Rule::Reason`].
 fn is_about_a_clock(reason: &Reason) -> bool {
     reason.why.starts_with("its clock is ")
 }
@@ -110,7 +110,8 @@ fn clocks(reading: &Reading) -> impl Iterator<Item = Finding> {
     reasons.map(|reason| finding(Rule::Clock, &reason.object, Severity::Warning, &reason.why))
 }
 
-/// Some last for years and some for days; one that is renewed in time never comes into its last fifth.
+/// Warns in the last fifth of a certificate's lifetime (days to years), which timely renewal never reaches, but at most
+/// [`CERTIFICATE_SOON_MS`] before expiry.
 fn certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
     let (whole_ms, left_ms) = (one.until_ms.saturating_sub(one.from_ms), one.until_ms.saturating_sub(now_ms));
     let soon_ms = (whole_ms / 5).min(CERTIFICATE_SOON_MS);
@@ -118,15 +119,15 @@ fn certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
         let severity = if left_ms <= soon_ms / 4 { Severity::Critical } else { Severity::Warning };
         let text = match left_ms {
             0 => "its certificate has ended: others refuse it; give it a new one".to_owned(),
-            // In whole hours, so that the text is not another one at each reading.
+            // Rounded to hours, so that the text does not change at each poll.
             _ => format!("its certificate ends in {}; give it a new one", duration(left_ms / HOUR_MS * HOUR_MS)),
         };
         finding(Rule::Certificate, &one.object, severity, text)
     })
 }
 
-/// What the cluster itself holds against an object. A rule that speaks of the same object says the first of it in its own words;
-/// if the cluster has more to say, such as what would help, all of that is added.
+/// Adds the cluster's own health reasons. A rule's finding for the same object already covers the first reason; if
+/// there are more, such as remedies, they are all added.
 fn add_reasons(reading: &Reading, found: &mut Vec<Finding>) {
     let planned = |object: &str| {
         let servers = reading.servers.iter().filter_map(|row| row.sds.as_ref());
@@ -164,7 +165,7 @@ fn quorum(reading: &Reading) -> Option<Finding> {
     let voters: Vec<_> = reading.status.members.iter().filter(|member| member.role != "learner").collect();
     let up = voters.iter().filter(|member| member.state == "up").count();
     let majority = voters.len() / 2 + 1;
-    // One MDM alone is at risk by choice.
+    // A single-MDM cluster is deliberate and raises no alert.
     (up < voters.len() && up <= majority).then(|| {
         let text = format!("{up} of {} MDMs answer, and {majority} are needed: start the others", voters.len());
         finding(Rule::Quorum, "cluster", Severity::Critical, text)
@@ -252,13 +253,13 @@ fn scrub(row: &PoolRow) -> Option<Finding> {
 }
 
 fn rebuilds(reading: &Reading) -> impl Iterator<Item = Finding> {
-    // Drains and rebalances are somebody's wish, and wait for a reason.
+    // Drains and rebalances are requested by an operator and may legitimately wait.
     let rebuilds = reading.rebuilds.iter().filter(|job| job.kind == "rebuild" && job.state == "waiting");
     let stuck = rebuilds.filter(|rebuild| rebuild.state_ms > STUCK_MS);
     stuck.map(|rebuild| {
         let waits_for =
             if rebuild.waits_for.is_empty() { "nothing known".into() } else { rebuild.waits_for.join(", ") };
-        // In whole minutes, so that the text is not another one at each reading.
+        // Rounded to minutes, so that the text does not change at each poll.
         let waited = duration(rebuild.state_ms / 60_000 * 60_000);
         let text = format!("its rebuild has waited for {waited}, for: {waits_for}");
         finding(Rule::Rebuild, format!("pool {}", rebuild.pool), Severity::Warning, text)

@@ -1,5 +1,5 @@
-//! Calls to the MDMs as somebody: each carries the token of who it is for, so that the cluster itself refuses what that one may
-//! not do. The console adds no right of its own.
+//! MDM calls on behalf of a user. Each carries that user's token, so the cluster itself enforces permissions; the
+//! console adds no privileges.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use pflex_common::mdm::{Connection, MdmClient, MdmError, Patience, RequestId};
 use pflex_proto::{bearer::Bearer, status::Reason};
 use tonic::{Response, Status};
 
-/// A page waits no longer for an answer; its viewer is told instead.
+/// Default deadline of an MDM call; the page then shows an error.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The cluster answers wrong passwords more and more slowly.
+/// Generous, because the cluster throttles logins after wrong passwords.
 const LOGIN_PATIENCE: Patience = Patience { deadline: Duration::from_secs(60), attempt: Duration::from_secs(30) };
-/// For one member when any will do.
+/// Timeout for each member when any MDM may answer.
 const ONE_MEMBER: Duration = Duration::from_millis(1_500);
-/// Lists come whole, and the limits of a cluster bound them.
+/// Maximum gRPC response size. Lists are not paginated; the cluster's limits bound them.
 pub(crate) const MOST_ANSWER_BYTES: usize = 1 << 30;
 
-/// Who asks, and whom: the client says who calls. Cheap to clone.
+/// An MDM client with a caller's credentials and timeouts. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Caller {
     mdm: MdmClient,
@@ -24,25 +24,25 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// The console itself. On the host of an MDM of the same user it is known without a key, and may do everything: nothing that
-    /// a viewer asks for is ever done by this one.
+    /// Calls as the console itself. On an MDM's host, under the same OS user, this has full rights without a key, so it
+    /// is never used for a user's requests.
     pub(crate) const fn console(mdm: MdmClient) -> Self {
         Self { mdm, patience: Patience::within(PATIENCE) }
     }
 
-    /// A viewer. A token is what makes a call the viewer's, so there is none without.
+    /// Calls as the user who owns `token`.
     pub(crate) async fn viewer(mdm: MdmClient, token: &Bearer) -> Self {
         let viewer = Self { mdm, patience: Patience::within(PATIENCE) };
         viewer.carry(token).await;
         viewer
     }
 
-    /// The viewer has a new token.
+    /// Replaces the access token.
     pub(crate) async fn carry(&self, token: &Bearer) {
         self.mdm.set_token(Some(token)).await;
     }
 
-    /// One who waits so long for each answer.
+    /// Returns the same caller with another deadline for each call.
     #[must_use]
     pub(crate) fn within(self, deadline: Duration) -> Self {
         Self { patience: Patience::within(deadline), ..self }
@@ -54,12 +54,12 @@ impl Caller {
         Self { patience, ..self }
     }
 
-    /// One who logs in.
+    /// Calls without a token, to log in or out.
     pub(crate) const fn stranger(mdm: MdmClient) -> Self {
         Self { mdm, patience: LOGIN_PATIENCE }
     }
 
-    /// A call that changes nothing, to the leader.
+    /// Sends a read-only call to the leader.
     pub(crate) async fn read<T, F, Fut>(&self, call: F) -> Result<T, MdmError>
     where
         T: Send,
@@ -69,7 +69,7 @@ impl Caller {
         self.mdm.read(self.patience, call).await
     }
 
-    /// A call that changes something, exactly once.
+    /// Sends a mutating call, which is executed exactly once.
     pub(crate) async fn write<T, F, Fut>(&self, call: F) -> Result<T, MdmError>
     where
         T: Send,
@@ -79,7 +79,7 @@ impl Caller {
         self.mdm.write(self.patience, call).await
     }
 
-    /// What any member knows, when no leader answers.
+    /// Reads from the first MDM that answers; for when there is no leader.
     pub(crate) async fn read_any<T, F, Fut>(&self, call: F) -> Result<T, Status>
     where
         F: Fn(Connection) -> Fut,
@@ -98,7 +98,7 @@ impl Caller {
     }
 }
 
-/// What went wrong, for a person.
+/// Formats an error for the user.
 pub(crate) fn explain(error: &MdmError) -> String {
     match error {
         MdmError::Refused(status) => status.message().to_owned(),

@@ -1,5 +1,5 @@
-//! How long the certificates at the cluster's ports are still good, and that at the console's own. Each process has one for all its
-//! gRPC ports, so one port of each is looked at, once an hour. A port without TLS has none.
+//! Monitors certificate expiry for the cluster and the console. Each process has one certificate for all its gRPC
+//! ports, so one port of each is probed, once an hour. A port without TLS has none.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,16 +23,16 @@ use x509_parser::parse_x509_certificate;
 use super::Reading;
 
 const PERIOD: Duration = Duration::from_secs(3_600);
-/// For a connection and its first messages.
+/// Timeout for connecting and the TLS handshake.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
 const AT_ONCE: usize = 16;
-/// Ports that are looked at; beyond it are those of further clients.
+/// Maximum number of ports probed; clients come last and are skipped first.
 const MOST_PORTS: usize = 2_048;
 
-/// Since when and until when a certificate is good, in milliseconds since 1970.
+/// A certificate's validity period, in milliseconds since 1970.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Certificate {
-    /// Whose it is: `sds sds1`.
+    /// The certificate's holder, like `sds sds1`.
     pub(crate) object: String,
     pub(crate) from_ms: u64,
     pub(crate) until_ms: u64,
@@ -41,9 +41,9 @@ pub(crate) struct Certificate {
 /// What is known of all certificates.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Certificates {
-    /// As they were seen last: a port that does not answer now still has its certificate.
+    /// The certificates last seen, including those of ports that have stopped answering.
     pub(crate) known: Vec<Certificate>,
-    /// Whose port has not answered yet; none: no look has ended yet.
+    /// Objects whose port has never answered; `None` until the first scan completes.
     unseen: Option<BTreeSet<String>>,
 }
 
@@ -68,18 +68,18 @@ impl Certificates {
     }
 }
 
-/// What one look at a port found.
+/// The result of probing one port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Seen {
     /// A certificate.
     Until { from_ms: u64, until_ms: u64 },
-    /// It answers, and not by TLS.
+    /// The port answers without TLS.
     None,
-    /// It did not answer, or not to the end.
+    /// The port did not answer, or did not finish the handshake.
     Silence,
 }
 
-/// Looks at them beside the readings, which never wait for it.
+/// Probes certificates in the background, so that polls of the cluster never wait.
 pub(crate) struct CertificateReader {
     own: (String, Endpoint),
     looked_at: Option<Instant>,
@@ -94,7 +94,7 @@ impl CertificateReader {
         Self { own, looked_at: None, looking: None, latest: Certificates::default() }
     }
 
-    /// What was seen last.
+    /// Returns the latest results, and starts a new scan if one is due.
     pub(crate) async fn latest(&mut self, reading: &Reading) -> Certificates {
         if let Some(looking) = self.looking.take_if(|looking| looking.is_finished())
             && let Ok(looks) = looking.await
@@ -132,7 +132,7 @@ async fn seen_at(endpoint: &Endpoint) -> Seen {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let look = Arc::new(Look { provider, shown: Mutex::default() });
     let greeted = tokio::time::timeout(ANSWER_TIME, greet(endpoint, &look)).await;
-    // What was shown was seen, whatever became of the connection.
+    // A presented certificate counts even if the connection then failed.
     if let Some(shown) = look.shown.lock().expect("no code panics while it holds this lock").take() {
         let Ok((_, certificate)) = parse_x509_certificate(&shown) else { return Seen::None };
         let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
@@ -143,30 +143,30 @@ async fn seen_at(endpoint: &Endpoint) -> Seen {
         };
     }
     match greeted {
-        // Something else than TLS was answered.
+        // The reply was not TLS.
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => Seen::None,
         Ok(_) | Err(_) => Seen::Silence,
     }
 }
 
-/// A whole handshake, and nothing after it. One that is broken off would be noted at the other end as a caller that was refused.
+/// Completes a TLS handshake and closes. The peer would record an aborted handshake as a rejected caller.
 async fn greet(endpoint: &Endpoint, look: &Arc<Look>) -> io::Result<()> {
     let config = ClientConfig::builder_with_provider(Arc::clone(&look.provider)).with_safe_default_protocol_versions();
     let verifier = Arc::clone(look) as Arc<dyn ServerCertVerifier>;
     let config = config.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = config.with_no_client_auth();
-    // Some ports take only who shows a certificate of the cluster.
+    // Some ports require a client certificate of the cluster.
     if let Some(own) = identity::client_config() {
         config.client_auth_cert_resolver = Arc::clone(&own.client_auth_cert_resolver);
     }
     let stream = endpoint.connect().await?;
     let mut stream = TlsConnector::from(Arc::new(config)).connect(server_name(endpoint)?, stream).await?;
     stream.shutdown().await?;
-    // Closed with something unread, the connection would be reset, perhaps before the other end has read the handshake.
+    // Closing with unread data would reset the connection, perhaps before the peer has read the handshake.
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
 }
 
-/// Keeps the certificate and takes any: one that has ended is just what is looked for, and nothing is said to who shows it.
+/// A verifier that records and accepts any certificate: expired ones must be seen, and no data is sent to the peer.
 #[derive(Debug)]
 struct Look {
     provider: Arc<CryptoProvider>,
@@ -240,7 +240,7 @@ mod tests {
         tokio::spawn(async move {
             let mut stream = plain.accept().await.unwrap().0;
             stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
-            // Until the other end has read it.
+            // Wait until the peer has read the reply.
             drop(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await);
         });
         tokio::spawn(async move { drop(dead.accept().await.unwrap()) });

@@ -1,4 +1,4 @@
-//! How full each device is, as the storage servers say at their management ports.
+//! Device utilisation, read from the storage servers' management ports.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use pflex_proto::pb::{SdsRow, SdsStats, SdsStatsRequest, sds_management_client::
 use super::ports::Ports;
 use crate::show;
 
-/// As many as a cluster has at most.
+/// The maximum number of servers in a cluster.
 const MOST_SERVERS: usize = 2_048;
 
-/// By the id of the device: percent of its space that is used. One that nobody told of is missing.
+/// Percent of space used, by device id. Unreported devices are absent.
 pub(crate) type Fill = BTreeMap<u32, u64>;
 
-/// Asks the servers again and again.
+/// Polls the servers for device utilisation.
 #[derive(Debug, Default)]
 pub(super) struct FillReader {
     ports: Ports<MOST_SERVERS>,
@@ -30,7 +30,7 @@ impl FillReader {
 }
 
 fn fill_of(stats: &SdsStats) -> impl Iterator<Item = (u32, u64)> {
-    // One that is not open yet has no capacity, and is not empty either.
+    // A device that is not open yet reports no capacity and must not appear empty.
     let open = stats.devices.iter().filter(|device| device.capacity_bytes > 0);
     open.map(|device| (device.device_id, show::percent(device.used_bytes, device.capacity_bytes)))
 }

@@ -1,4 +1,4 @@
-//! What applications do, as the storage clients say at their management ports.
+//! Application IO statistics, read from the storage clients' management ports.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,11 +10,11 @@ use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management
 
 use super::ports::{Answers, Ports};
 
-/// More clients than this are not asked: the sums are then those of the first ones.
+/// Maximum number of clients polled; totals omit the rest.
 const MOST_CLIENTS: usize = 1_024;
-/// Volumes whose counts are remembered; beyond it they are learned anew.
+/// Maximum number of cached latency histograms; beyond it the cache is cleared.
 const MOST_COUNTED: usize = 65_536;
-/// On the overview.
+/// Number of busiest volumes shown on the overview.
 const BUSIEST: usize = 8;
 
 /// One volume on one client.
@@ -37,27 +37,27 @@ pub(crate) struct Rate {
 /// Reads and writes, by the ids of volume and client.
 pub(crate) type Traffic = Arc<HashMap<(u64, u32), [Rate; 2]>>;
 
-/// All of them.
+/// IO totals over all clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Io {
     pub(crate) reads_per_second: f64,
     pub(crate) writes_per_second: f64,
     pub(crate) read_bytes_per_second: f64,
     pub(crate) written_bytes_per_second: f64,
-    /// Of reads and writes since the reading before; none without any.
+    /// Median read and write latency since the previous poll; `None` without IO.
     pub(crate) p50_us: Option<u64>,
     pub(crate) p99_us: Option<u64>,
     pub(crate) busiest: Vec<VolumeIo>,
     pub(crate) traffic: Traffic,
-    /// Clients that the cluster holds for active and that did not answer here.
+    /// Number of active clients that did not answer this poll.
     pub(crate) unanswered: usize,
 }
 
-/// Asks the clients again and again.
+/// Polls the clients for IO statistics.
 #[derive(Default)]
 pub(crate) struct IoReader {
     ports: Ports<MOST_CLIENTS>,
-    /// What each volume on each client had counted when it answered last.
+    /// The last latency histogram of each (client, volume).
     latencies: HashMap<(String, String), Snapshot>,
 }
 
@@ -93,7 +93,7 @@ impl IoReader {
         io.busiest.retain(|volume| volume.bytes_per_second > 0.0);
         io.busiest.sort_by(|a, b| b.bytes_per_second.total_cmp(&a.bytes_per_second));
         io.busiest.truncate(BUSIEST);
-        // Of one that was not heard before nobody knows when it counted what it has.
+        // A first histogram covers an unknown interval, so it only serves as a baseline.
         let lately = volumes.filter_map(|(name, volume)| {
             let now = merged(volume.latencies.iter().filter(|latency| latency.of != "flush").map(counted));
             let before = self.latencies.insert((name.clone(), volume.name.clone()), now.clone())?;
@@ -122,7 +122,7 @@ fn counted(latency: &Latency) -> Snapshot {
     Snapshot { sum_us: latency.sum_us, buckets }
 }
 
-/// Several histograms in one.
+/// Merges histograms.
 fn merged(parts: impl Iterator<Item = Snapshot>) -> Snapshot {
     let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
     let mut sum_us = 0_u64;

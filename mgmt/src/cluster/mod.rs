@@ -1,5 +1,5 @@
-//! The cluster as the console knows it, by gRPC alone: a [`Reading`] each few seconds for everybody ([`monitor`]), and calls for
-//! one viewer, made as that viewer ([`caller`]).
+//! The console's gRPC access to the cluster: a shared [`Reading`] every few seconds ([`monitor`]), and calls on behalf
+//! of one user ([`caller`]).
 
 mod caller;
 mod certificates;

@@ -1,7 +1,7 @@
-//! Reads the cluster again and again, keeps its alerts and samples, and shows the newest view to whoever looks.
+//! Polls the cluster, maintains alerts and metric samples, and publishes the latest view.
 //!
-//! One reading serves all viewers. It is taken when the cluster map changes, and each two seconds: health has parts that no
-//! change of the map announces. The map is watched only to be woken, and for what only it says; without it all still works.
+//! One poll serves all users. It runs when the cluster map changes, and every two seconds because health can change
+//! without the map. The map watch provides only wake-ups and map-only data; everything else works without it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,42 +33,42 @@ use crate::{
 };
 
 const PERIOD: Duration = Duration::from_secs(2);
-/// A burst of changes is one reading.
+/// Debounce delay: a burst of map changes causes one poll.
 const CALM: Duration = Duration::from_millis(300);
-/// A leader that takes longer is silent as far as a viewer is concerned.
+/// Timeout of a whole poll; a slower leader is shown as unresponsive.
 const READING_TIME: Duration = Duration::from_millis(2_500);
-/// For each call of a reading.
+/// Deadline of each call within a poll.
 pub(crate) const READING_PATIENCE: Duration = Duration::from_secs(2);
-/// An election takes less, and is nothing to wake anybody for.
+/// How long the cluster may be unresponsive before an alert; a Raft election takes less.
 const ALERT_AFTER_MS: u64 = 10_000;
 const AUDIT_PERIOD: Duration = Duration::from_secs(600);
-/// How [`Metric::Health`] says that nobody answered.
+/// The value of [`Metric::Health`] when no leader answered.
 const UNANSWERED: f64 = 3.0;
-/// Changes that wait to be told. Beyond that the newest are dropped, and the pages still show them.
+/// Capacity of the notification queue. On overflow the newest changes are dropped; the pages still show them.
 pub(crate) const MOST_UNTOLD: usize = 1_024;
 
 /// What the console shows now.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
-    /// The newest one that succeeded; none before the first.
+    /// The last successful poll; `None` before the first.
     pub(crate) reading: Option<Arc<Reading>>,
     pub(crate) read_at_ms: u64,
-    /// Why there is no newer one, and since when.
+    /// Since when polls have been failing, and why.
     pub(crate) silent: Option<(u64, String)>,
     pub(crate) measured: Measured,
     pub(crate) alerts: Vec<Alert>,
 }
 
 impl View {
-    /// For how long nobody has answered; none: somebody does, or may be about to be elected.
+    /// Returns how long the cluster has been unresponsive; `None` if it answers or an election could explain the gap.
     pub(crate) fn silent_ms(&self, now_ms: u64) -> Option<u64> {
         let silent_ms = self.silent.as_ref().map(|(since_ms, _)| now_ms.saturating_sub(*since_ms));
         silent_ms.filter(|silent_ms| *silent_ms >= ALERT_AFTER_MS)
     }
 }
 
-/// What servers and clients say of themselves. It is asked beside the reading: those that do not answer must not make the health
-/// of the cluster old.
+/// Statistics from servers and clients. Collected apart from the poll, so that unresponsive ones do not delay health
+/// updates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Measured {
     pub(crate) io: Io,
@@ -88,7 +88,7 @@ impl Meter {
     }
 }
 
-/// Cheap to clone.
+/// Handle to the cluster monitor. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Monitor {
     view: watch::Sender<Arc<View>>,
@@ -112,7 +112,7 @@ impl Monitor {
         self.view.subscribe()
     }
 
-    /// Says that somebody sees to an alert. False if it is not open.
+    /// Acknowledges an alert. Returns `false` if it is not open.
     pub(crate) async fn acknowledge(&self, id: u64, who: &str) -> bool {
         let mut ledger = self.ledger.lock().await;
         let change = ledger.acknowledge(id, who, show::now_ms());
@@ -121,7 +121,7 @@ impl Monitor {
         found
     }
 
-    /// Until `shutdown`.
+    /// Polls the cluster until `shutdown`.
     pub(crate) async fn run(
         self,
         mdm: MdmClient,
@@ -169,7 +169,7 @@ impl Monitor {
             }
             let mut measured = self.view().measured.clone();
             if let Some(done) = measuring.try_join_next() {
-                // Whatever happened to the one before, the next one begins anew.
+                // If the measuring task failed, continue with a fresh meter.
                 let (idle, latest) = done.unwrap_or_default();
                 (meter, measured) = (Some(idle), latest);
                 self.sample(&reading, &measured.io).await;
@@ -193,7 +193,7 @@ impl Monitor {
         let now_ms = show::now_ms();
         let mut ledger = self.ledger.lock().await;
         let mut found = findings(&reading, |rule, object| ledger.is_open(rule, object));
-        // What nobody can know yet stays as it was, or each start of the console would end an alert and raise it again.
+        // Keep alerts for certificates not probed yet, or each console restart would resolve and raise them again.
         let before = ledger.open().into_iter().map(|alert| alert.finding);
         found.extend(
             before.filter(|finding| {
@@ -208,7 +208,7 @@ impl Monitor {
         self.note(&ledger, changes).await;
     }
 
-    /// Nobody answers as a leader. That is said first; then what one member knows is shown, if any answers.
+    /// Handles a failed poll: reports the cluster as unresponsive, then shows stale status from any MDM that answers.
     async fn silent(&self, caller: &Caller, why: String) {
         let now_ms = show::now_ms();
         let since_ms = self.view().silent.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
@@ -236,7 +236,7 @@ impl Monitor {
         self.view.send_modify(|view| change(Arc::make_mut(view)));
     }
 
-    /// Keeps changes in the history, shows them, and has them told.
+    /// Publishes alert changes, persists them and queues their notifications.
     async fn note(&self, ledger: &Ledger, changes: Vec<Change>) {
         if changes.is_empty() {
             return;
@@ -280,7 +280,7 @@ impl Monitor {
     }
 }
 
-/// Why a reading failed. That nothing was changed is no news here.
+/// Formats a poll's error, without the "nothing was changed" of mutating calls.
 fn said(error: &MdmError) -> String {
     match error {
         MdmError::NoLeader { .. } if error.certificate_problem().is_some() => error.to_string(),

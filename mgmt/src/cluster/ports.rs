@@ -1,5 +1,5 @@
-//! The management ports of components, asked side by side. One that does not answer is left out: nothing about the health of
-//! the cluster depends on it.
+//! Queries components' management ports concurrently. Unresponsive ports are skipped: cluster health does not depend on
+//! them.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -11,23 +11,23 @@ use tonic::{Response, Status, transport::Channel};
 const AT_ONCE: usize = 32;
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
-/// Connections to up to `MOST` of them, kept from one time to the next.
+/// Cached connections to up to `MOST` management ports.
 #[derive(Debug, Default)]
 pub(super) struct Ports<const MOST: usize> {
     channels: HashMap<String, Channel>,
 }
 
-/// What came back.
+/// The results of one round of queries.
 #[derive(Debug)]
 pub(super) struct Answers<T> {
-    /// With the names of those who said it.
+    /// Each reply with its component's name.
     pub(super) said: Vec<(String, T)>,
-    /// Who did not answer in time.
+    /// Number of components that did not answer in time.
     pub(super) unanswered: usize,
 }
 
 impl<const MOST: usize> Ports<MOST> {
-    /// Asks `whom`, by name and addresses. Those beyond the bound are not asked.
+    /// Sends `call` to the first `MOST` components of `whom`.
     pub(super) async fn ask<T, F>(
         &mut self,
         whom: impl Iterator<Item = (&str, &Addresses)>,
@@ -47,7 +47,7 @@ impl<const MOST: usize> Ports<MOST> {
             });
         }
         let asked = asking.len();
-        // Of components that moved or are gone; the others connect anew.
+        // Drops channels to components that moved or are gone; the others reconnect.
         if self.channels.len() > MOST {
             self.channels.clear();
         }

@@ -1,4 +1,4 @@
-//! One reading of the whole cluster, as overview and alerts need it.
+//! One poll of the whole cluster, for the overview and the alert rules.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::show;
 /// Events on the overview.
 const LAST_EVENTS: u32 = 12;
 
-/// What the cluster says of itself at one moment, each list from the leader.
+/// The cluster's state as read from the MDM leader in one poll.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reading {
     pub(crate) status: ClusterStatus,
@@ -29,9 +29,9 @@ pub(crate) struct Reading {
     /// Oldest first.
     pub(crate) events: Vec<Event>,
     pub(crate) volumes: u64,
-    /// By pool id: placement groups with one copy in sync.
+    /// Number of placement groups with only one in-sync replica, by pool id.
     pub(crate) single_copies: BTreeMap<u32, usize>,
-    /// The first record of the token audit that is not what its link says; 0: the chain holds.
+    /// The first token audit record that breaks the hash chain; 0 if the chain is intact.
     pub(crate) audit_broken_at: u64,
     pub(crate) certificates: Certificates,
     /// Wall clock of the console.
@@ -39,12 +39,12 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// Asks the leader.
+    /// Polls the MDM leader.
     pub(crate) async fn take(caller: &Caller) -> Result<Self, MdmError> {
         let all = ListRequest::default;
         let events = ListEventsRequest { limit: LAST_EVENTS, ..Default::default() };
         let rebuilds = ListRebuildsRequest { unfinished: true, ..Default::default() };
-        // The status last: its verdict is never older than what explains it.
+        // Status is read last, so that health is never older than the lists that explain it.
         let domains = ask!(caller, AdminClient.list_domains(all()))?.domains;
         let fault_sets = ask!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
         let pools = ask!(caller, AdminClient.list_pools(all()))?.pools;
@@ -71,7 +71,7 @@ impl Reading {
         })
     }
 
-    /// Adds what only the map says.
+    /// Counts the placement groups with one in-sync replica, which only the cluster map shows.
     pub(crate) fn count_single_copies(&mut self, map: &ClusterMap) {
         self.single_copies.clear();
         for group in map.pgs.values().filter(|group| group.in_sync.len() == 1) {

@@ -23,22 +23,23 @@ use crate::{
     web::App,
 };
 
-/// Cinder stops waiting after 30 s. One attempt may include a second for a silent member and another for a silent server.
+/// Cinder times out after 30 s. One attempt may spend a second on an unresponsive MDM and another on an unresponsive
+/// server.
 pub(super) const PATIENCE: Patience = Patience { deadline: Duration::from_secs(25), attempt: Duration::from_secs(4) };
 
-/// The keys of labels that hold what clients set and compare, and pflex has no use for.
+/// Label keys for PowerFlex attributes that clients set and compare but pflex does not use.
 pub(super) mod label {
-    /// Of a device.
+    /// A device's name.
     pub(in crate::gateway) const NAME: &str = "powerflex.name";
-    /// Of a pool or a device.
+    /// A pool's or device's media type.
     pub(in crate::gateway) const MEDIA_TYPE: &str = "powerflex.media-type";
-    /// Of an SDS until its process registers: addresses with commas between them.
+    /// An SDS's comma-separated addresses, until its process registers.
     pub(in crate::gateway) const IPS: &str = "powerflex.ips";
-    /// Of an SDS until its process registers.
+    /// An SDS's port, until its process registers.
     pub(in crate::gateway) const PORT: &str = "powerflex.port";
-    /// Of a clone that stands for a snapshot of a read-only snapshot: the number of that one.
+    /// On a clone that emulates a snapshot of a read-only snapshot: the source snapshot's number.
     pub(in crate::gateway) const ANCESTOR: &str = "powerflex.ancestor";
-    /// Of a schedule whose snapshots may be mapped read-write.
+    /// Marks a schedule whose snapshots may be mapped read-write.
     pub(in crate::gateway) const WRITABLE: &str = "powerflex.writable";
 }
 
@@ -46,7 +47,7 @@ pub(super) struct Call {
     pub(super) app: Arc<App>,
     pub(super) caller: Caller,
     pub(super) role: UserRole,
-    /// Of a change, for the `Warning` header of its answer.
+    /// Text for the `Warning` header of the response to a change.
     pub(super) warning: std::sync::OnceLock<Option<String>>,
     /// Keeps the session from replacing the token that `caller` sends.
     pub(super) _token: OwnedRwLockReadGuard<Tokens>,
@@ -112,7 +113,7 @@ impl Call {
         Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
     }
 
-    /// Of all objects of a kind, or of one.
+    /// Reads the properties of all objects of a kind, or of `only`.
     pub(super) async fn properties(&self, kind: Kind, only: Option<Id>) -> Result<Properties> {
         let name = only.map(Id::reference).unwrap_or_default();
         let request = pb::ListPropertiesRequest { stale: false, kind: kind.entity().into(), name };

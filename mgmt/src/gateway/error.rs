@@ -74,17 +74,17 @@ impl Error {
         Self { code, ..self }
     }
 
-    /// Gives it this code if the MDM refused for this reason.
+    /// Sets `code` if the MDM refused for `reason`.
     pub(super) fn code_for(self, reason: Reason, code: Code) -> Self {
         if self.reason == Some(reason) { self.with_code(code) } else { self }
     }
 
-    /// For a volume that somebody else may have removed already.
+    /// Treats "no such volume" as success, for a volume that may have been removed concurrently.
     pub(super) fn unless_volume_is_gone(self) -> Result<()> {
         if self.code == Code::NoSuchVolume { Ok(()) } else { Err(self) }
     }
 
-    /// For a call that gives an object a name.
+    /// Converts `AlreadyExists` to PowerFlex's "name already in use" error.
     pub(super) fn naming(self, kind: Kind) -> Self {
         if self.reason != Some(Reason::AlreadyExists) {
             return self;

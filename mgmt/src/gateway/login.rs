@@ -1,8 +1,8 @@
 //! Logins. PyPowerFlex logs in twice for each call, and the cluster needs tens of milliseconds to hash a password. So all logins of
 //! a user share one console session, and a password that the cluster has accepted is recognised without hashing it again.
 //!
-//! That shortcut holds only while the cluster confirms the session, which a new password, another role or disabling ends. It holds
-//! only for addresses whose last attempt was right, so guesses always meet the cluster's slow-down.
+//! The cache applies only while the cluster confirms the session, which a password change, role change or disabling
+//! ends, and only to addresses whose last attempt succeeded, so that guessing is always subject to login throttling.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -32,7 +32,7 @@ use crate::{
     web::App,
 };
 
-/// Users, and addresses of each. Beyond it all are forgotten, which costs each one hash.
+/// Maximum cached users, and addresses per user. Overflow clears the cache, which costs each one password hash.
 const MOST_REMEMBERED: usize = 1_024;
 
 pub(super) struct Logins {
@@ -73,14 +73,14 @@ impl Logins {
         Ok(Token { session: session.hash, serial }.signed(&session.csrf))
     }
 
-    /// Ends this token. The user's other tokens stay valid.
+    /// Revokes this token. The user's other tokens stay valid.
     pub(super) async fn logout(&self, app: &App, token: &str) -> Result<()> {
         let (_, serial) = self.verify(app, token).await?;
         locked(&self.logged_out).add(serial, show::now_ms());
         Ok(())
     }
 
-    /// Begins a request of the token's user.
+    /// Authenticates a token and begins a request as its user.
     pub(super) async fn admit(&self, app: &Arc<App>, token: &str) -> Result<Call> {
         let (session, _) = self.verify(app, token).await?;
         let (caller, held) = caller(app, &session).await?;
@@ -175,7 +175,7 @@ async fn confirmed(app: &App, hash: Option<[u8; 32]>) -> Result<Option<Arc<Sessi
     Ok((who.role() == session.role).then_some(session))
 }
 
-/// Calls as the session's user, for as long as the guard is held.
+/// Returns a caller for the session's user, valid while the guard is held.
 async fn caller(app: &App, session: &Session) -> std::result::Result<(Caller, OwnedRwLockReadGuard<Tokens>), MdmError> {
     // Stored without the guard: storing takes the same lock, behind any request that waits to renew the token.
     let renewed = session.caller(false).await?.2;

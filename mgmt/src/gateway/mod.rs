@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! - Objects are read from the MDM leader and changed by id, with the token of the user. The gateway keeps no copy of them.
-//! - A setting is carried out, holds already, or is refused. None is accepted and forgotten. Unknown fields of a change are
-//!   named in a `Warning` header.
+//! - A setting is applied, already has that value, or is refused; none is silently dropped. Unknown fields of a change
+//!   are named in a `Warning` header.
 //! - Every error is JSON.
 
 mod call;

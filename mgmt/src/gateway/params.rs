@@ -1,5 +1,5 @@
-//! The body of a request. Clients send numbers and booleans as text or as JSON's own, and null or empty text for a field that they
-//! leave out. Fields that nobody asks for are ignored, and named in the reply.
+//! Request body parsing. Clients send numbers and booleans as strings or JSON values, and null or an empty string for
+//! an omitted field. Fields that no handler reads are ignored, and named in the reply.
 
 use std::{
     collections::BTreeSet,
@@ -19,13 +19,13 @@ use crate::web::unknown;
 #[derive(Default, Debug)]
 pub(super) struct Params {
     fields: Map<String, Value>,
-    /// The keys that were asked for so far.
+    /// The keys that the handler has read so far.
     read: Mutex<BTreeSet<String>>,
 }
 
 /// A type that a field can have.
 pub(super) trait Field: Sized {
-    /// For the error.
+    /// Describes the type in error messages.
     const EXPECTED: &'static str;
     fn read(value: &Value) -> Option<Self>;
 }

@@ -1,4 +1,4 @@
-//! Mappings whose rights are being taken away.
+//! Tracks mappings whose revocation is in progress.
 //!
 //! While a storage server is cut off, IO of an unmapped client can pass there for up to 70 s (S20). PowerFlex has no answer for
 //! that, and its clients take a mapping that is not listed for gone. So the old mapping stays listed until that time is over, and a
@@ -24,9 +24,9 @@ use super::{
 };
 use crate::cluster::{Caller, ask};
 
-/// Each has a task that asks the leader about once a second.
+/// Maximum pending revocations. Each has a task that polls the leader about once a second.
 const MOST_PENDING: usize = 4_096;
-/// No token outlives its revocation by more.
+/// The longest time that a token stays usable after its revocation.
 const LONGEST: Duration = Duration::from_secs(70);
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -43,7 +43,7 @@ pub(super) struct Pending {
 }
 
 impl Revocations {
-    /// To be called before the MDM is asked, so that there is no moment in which the mapping is not listed.
+    /// Registers a revocation. Call it before the MDM request, so that the mapping stays listed throughout.
     pub(super) fn begin(&self, volume: Id, mapping: Mapping) -> Result<Pending> {
         let (key, mut table) = ((volume, Kind::Sdc.id(mapping.sdc_id)), self.table());
         if table.len() >= MOST_PENDING || table.contains_key(&key) {
@@ -83,7 +83,7 @@ impl Pending {
     pub(super) fn follow(self, console: Caller, outcome: std::result::Result<&MappingReply, &MdmError>) {
         let left = match outcome {
             Ok(reply) => Duration::from_millis(reply.pending_until_log_ms.saturating_sub(reply.log_time_ms)),
-            // It may have been carried out, and then a repeated call would find no mapping and not wait.
+            // The change may have been applied; a repeated call would then find no mapping and not wait.
             Err(MdmError::Unknown { .. }) => LONGEST,
             Err(MdmError::Refused(_) | MdmError::NoLeader { .. }) => Duration::ZERO,
         };

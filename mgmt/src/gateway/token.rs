@@ -35,7 +35,7 @@ impl Token {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// The claims are true only if signing them gives the same text.
+    /// Parses a token without verifying it. The token is genuine only if signing the claims reproduces `text`.
     pub(super) fn claimed(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (session, rest) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
@@ -49,7 +49,8 @@ impl Token {
 #[derive(Default)]
 pub(super) struct LoggedOut<const MOST: usize = MOST_LOGGED_OUT> {
     serials: BTreeSet<Serial>,
-    /// Every token up to this one has ended. When the set is full, the oldest tokens end early instead of coming back to life.
+    /// Every token up to this serial is revoked. When the set is full, the oldest tokens expire early rather than
+    /// become valid again.
     floor: Serial,
 }
 

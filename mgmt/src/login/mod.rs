@@ -1,5 +1,5 @@
-//! Who looks: sessions of the console over sessions of the cluster. The cluster checks passwords, codes and roles; the console
-//! keeps the cluster's tokens behind a random cookie, and renews them while the session is used.
+//! Authentication: console sessions on top of cluster sessions. The cluster checks passwords, codes and roles; the
+//! console keeps the cluster's tokens behind a random cookie, and renews them while the session is used.
 
 mod session;
 mod sessions;

@@ -25,11 +25,11 @@ use crate::{
     store::SessionRow,
 };
 
-/// A token that ends sooner is renewed first: a page makes several calls, and each may take seconds.
+/// A token with less lifetime left is renewed first: a page makes several calls, and each may take seconds.
 const LEAST_LEFT_MS: u64 = 60_000;
-/// Who was disabled or has another role is noticed after this time: as often as an open page fetches itself.
+/// How often the user's role and status are rechecked; equal to an open page's refresh interval.
 const KNOWN_FOR: Duration = Duration::from_secs(10);
-/// For the cluster to say who somebody is. A page does not wait longer for that.
+/// Deadline of the `WhoAmI` call, which delays the page.
 const WHO_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The cluster's tokens of a session.
@@ -47,28 +47,28 @@ pub(crate) struct Notice {
     pub(crate) warnings: Vec<String>,
 }
 
-/// See the module.
+/// A logged-in user's console session.
 pub(crate) struct Session {
-    /// Of the cookie.
+    /// SHA-256 of the cookie.
     pub(crate) hash: [u8; 32],
     pub(crate) user: String,
     pub(crate) role: UserRole,
-    /// When the cluster was asked last who this is; none since the console's start.
+    /// When the cluster last was asked to confirm the user; `None` if not since the console started.
     asked: tokio::sync::Mutex<Option<Instant>>,
-    /// Proves that a change was asked for in a page of this session.
+    /// The session's CSRF token.
     pub(crate) csrf: String,
-    /// Held for reading while a request uses the access token: renewing it ends the one before.
+    /// Read-locked while a request uses the access token, because renewal invalidates the previous token.
     tokens: Arc<RwLock<Tokens>>,
-    /// When its owner did something last.
+    /// Time of the user's last activity.
     seen_at_ms: AtomicU64,
-    /// This viewer's own: every call of it carries the access token.
+    /// The user's MDM client; every call carries the access token.
     caller: Caller,
-    /// What the next page says about the change before it.
+    /// The result of the last action, shown on the next page.
     notice: Mutex<Option<Notice>>,
 }
 
 impl Session {
-    /// None if its token is none, which only a damaged file would have.
+    /// Restores a session from its row. Returns `None` if the stored token is corrupt.
     pub(crate) async fn new(row: SessionRow, mdm: MdmClient) -> Option<Self> {
         let access: Bearer = row.access_token.parse().ok()?;
         let caller = Caller::viewer(mdm, &access).await;
@@ -100,17 +100,17 @@ impl Session {
         }
     }
 
-    /// Whether the cluster still knows its user as who logged in, which it is asked if that was not lately: it ends the sessions of
-    /// who is disabled or gets another role. Without an answer they go on, because what is wrong with the cluster must be seen
-    /// just then. To be called while the token is held, as [`caller`](Self::caller) returns it.
+    /// Returns whether the session is still valid, asking the cluster unless it did so recently. Disabling a user or
+    /// changing the role ends the session. If the cluster does not answer, the session stays valid so that the outage
+    /// can be inspected. Call this while holding the guard from [`caller`](Self::caller).
     pub(crate) async fn goes_on(&self) -> bool {
-        // The requests of a page come together, and one question answers them all.
+        // A page's requests arrive together; the lock lets one check serve them all.
         let mut asked = self.asked.lock().await;
         if asked.is_some_and(|at| at.elapsed() < KNOWN_FOR) {
             return true;
         }
         match ask!(self.caller.clone().within(WHO_PATIENCE), UsersClient.who_am_i(WhoAmIRequest {})) {
-            // A token that is valid no longer is a stranger's, who has no role.
+            // An invalid token is treated as unauthenticated, which has no role.
             Ok(who) if who.role() != self.role => return false,
             Err(error) if is_logged_out(&error) => return false,
             Ok(_) => {}
@@ -128,11 +128,11 @@ impl Session {
         self.seen_at_ms.fetch_max(now_ms, Relaxed);
     }
 
-    /// Calls as this user, as long as the guard is held, and whether the token was renewed for them. While the cluster is silent
-    /// there is nobody to renew it: pages then show what was known, and calls fail by themselves.
+    /// Returns a caller for this user, a guard that keeps its token valid, and whether the token was renewed. Renewal
+    /// is skipped while the cluster is unresponsive (`is_silent`): pages then show cached state, and calls fail.
     ///
     /// # Errors
-    /// When the cluster has ended the session, or does not answer although it is not known to be silent.
+    /// If the cluster has ended the session, or does not answer the renewal.
     pub(crate) async fn caller(
         &self,
         is_silent: bool,
@@ -143,7 +143,7 @@ impl Session {
         if is_old(&tokens) && !is_silent {
             drop(tokens);
             let mut alone = self.tokens.write().await;
-            // Another request may have done it while this one waited.
+            // Another request may have renewed the token while this one waited.
             if is_old(&alone) {
                 *alone = self.renew(&alone).await?;
                 self.caller.carry(&alone.access).await;
@@ -170,14 +170,15 @@ impl Session {
     }
 }
 
-/// A reply without a refresh token leaves the one that is known. None if there is no access token in it.
+/// Extracts the tokens of a reply, keeping the `known` refresh token if it has none. Returns `None` without a valid
+/// access token.
 pub(super) fn tokens(reply: &LoginReply, known: &str) -> Option<Tokens> {
     let refresh = if reply.refresh_token.is_empty() { known } else { &reply.refresh_token }.to_owned();
     let access_until_ms = show::now_ms().saturating_add(reply.access_ms);
     Some(Tokens { access: reply.access_token.parse().ok()?, access_until_ms, refresh })
 }
 
-/// What a cluster of another version may cause.
+/// Returns the error for a login reply without a readable token, as another release may send.
 pub(super) fn no_token() -> Status {
     Status::internal("the cluster opened a login without a token that this console can read")
 }

@@ -1,4 +1,5 @@
-//! All sessions of this console: opened by the cluster's word, found by the cookie, ended by their owner or when they are idle.
+//! The session table. Sessions are created on login to the cluster, looked up by cookie, and ended by logout or idle
+//! timeout.
 
 use std::{
     collections::HashMap,
@@ -28,18 +29,18 @@ use crate::{
     store::{SessionRow, Store, StoreError},
 };
 
-/// Beyond this the one that was idle longest ends.
+/// Maximum sessions; beyond it the longest idle one is evicted.
 const MOST_SESSIONS: usize = 4_096;
-/// Logins that wait for the cluster, which answers wrong passwords slowly.
+/// Maximum logins in flight; the cluster delays its answer to wrong passwords.
 const MOST_LOGINS: usize = 64;
-/// Programs whose connections are kept.
+/// Maximum API clients whose MDM connections are cached.
 const MOST_PROGRAMS: usize = 64;
-/// For a cluster of which it is known that it does not answer.
+/// Deadline of calls while the cluster is known to be unresponsive.
 const SILENT_PATIENCE: Duration = Duration::from_secs(1);
-/// How much newer a session's last use must be to be written: a restart may end it this much early.
+/// Granularity at which last activity is persisted; after a restart a session may expire this much early.
 const SEEN_STEP_MS: u64 = 60_000;
 
-/// What somebody logs in with.
+/// Login credentials.
 pub(crate) enum Credentials {
     Password {
         user: String,
@@ -49,10 +50,10 @@ pub(crate) enum Credentials {
     Code(String),
 }
 
-/// Why nobody is logged in.
+/// Why a login failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoginError {
-    /// The cluster's word about name, password or code.
+    /// The cluster rejected the name, password or code.
     #[error("{0}")]
     Refused(String),
     #[error("this cluster has no users yet; run `pflex up` on its host and open the link that it prints")]
@@ -65,17 +66,17 @@ pub(crate) enum LoginError {
     Store(#[from] StoreError),
 }
 
-/// Somebody who comes with a token of the cluster.
+/// An API client that authenticates with a cluster token.
 #[derive(Clone)]
 pub(crate) struct Program {
     caller: Caller,
-    /// Name and role, as the cluster said them last.
+    /// Name and role as last confirmed by the cluster.
     known: Arc<Mutex<Option<(String, UserRole)>>>,
 }
 
 impl Program {
-    /// Who it is; none: the cluster does not know the token. While nobody answers there, it is who it was: what is wrong with the
-    /// cluster must be seen just then, as in the pages of who is logged in.
+    /// Returns the token's user and role, or `None` if the cluster rejects the token. While the cluster is
+    /// unresponsive, returns the last known identity so that the outage can be inspected.
     pub(crate) async fn who(&self, is_silent: bool) -> Result<Option<(String, UserRole)>, MdmError> {
         let before = self.known().clone();
         let short = self.caller.clone().within(SILENT_PATIENCE);
@@ -100,10 +101,10 @@ impl Program {
     }
 }
 
-/// See the module.
+/// All sessions and cached API clients of this console.
 pub(crate) struct Sessions {
     open: Mutex<HashMap<[u8; 32], Arc<Session>>>,
-    /// Connections of programs, which come again and again with the same token.
+    /// Cached API clients by token, least recently used first.
     programs: Mutex<Vec<(Bearer, Program)>>,
     logins: Semaphore,
     store: Store,
@@ -113,7 +114,7 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// With those that were open when the console ended.
+    /// Loads the sessions that were open when the console stopped.
     pub(crate) async fn open(
         store: Store,
         name: String,
@@ -168,7 +169,7 @@ impl Sessions {
         Ok(cookie)
     }
 
-    /// The session of a cookie. One that has been idle for too long ends here.
+    /// Looks up the session of a cookie, and ends it if its idle timeout has passed.
     pub(crate) async fn find(&self, cookie: &str, is_activity: bool) -> Option<Arc<Session>> {
         self.find_by_hash(hash(cookie), is_activity).await
     }
@@ -191,20 +192,20 @@ impl Sessions {
         Some(session)
     }
 
-    /// Writes a session as it is now. One that cannot be written works until the console ends.
+    /// Persists a session. If that fails, the session still works until the console stops.
     pub(crate) async fn keep(&self, session: &Session) {
         if let Err(error) = self.store.put_session(session.row().await).await {
             tracing::error!("a session is not kept: {error}: {:?}", std::error::Error::source(&error));
         }
     }
 
-    /// Ends a session here, and behind it the cluster's.
+    /// Ends the console session, and the cluster session in the background.
     pub(crate) async fn logout(&self, session: &Arc<Session>) {
         self.all().remove(&session.hash);
         self.forget(session).await;
         let row = session.row().await;
         let caller = Caller::stranger(self.client());
-        // Beside the page: if the cluster does not answer now, its session ends by itself.
+        // The page does not wait: if the cluster does not answer, its session expires anyway.
         tokio::spawn(async move {
             let caller = caller;
             let request = LogoutRequest { refresh_token: row.refresh_token, user: String::new() };
@@ -220,7 +221,7 @@ impl Sessions {
         }
     }
 
-    /// Takes out who was idle for too long, and if there are still too many, the one that was idle longest.
+    /// Removes and returns the expired sessions, and the longest idle one if the table is still full.
     fn end_idle(&self, now_ms: u64) -> Vec<Arc<Session>> {
         let mut open = self.all();
         let mut ended: Vec<_> = open
@@ -239,11 +240,11 @@ impl Sessions {
         u128::from(now_ms.saturating_sub(seen_at_ms)) > self.idle.as_millis()
     }
 
-    /// The program with this token.
+    /// Returns the cached API client for this token, creating it if needed.
     pub(crate) async fn program(&self, token: &Bearer) -> Program {
         let known = |programs: &mut Vec<(Bearer, Program)>| {
             let at = programs.iter().position(|(known, _)| known == token)?;
-            // The one that was used last stands last.
+            // Move the entry to the most recently used end.
             let found = programs.remove(at);
             let program = found.1.clone();
             programs.push(found);
@@ -261,7 +262,7 @@ impl Sessions {
         program
     }
 
-    /// One for each viewer: the cluster's events name who opened it.
+    /// Creates an MDM client. Each user has their own, because cluster events name the user who opened it.
     fn client(&self) -> MdmClient {
         MdmClient::new(self.name.clone(), self.members.clone())
     }

@@ -1,4 +1,4 @@
-//! Who a request is from. A page's by its cookie, a program's by the cluster's own token in `Authorization`.
+//! Authenticates requests: browsers by cookie, API clients by a cluster token in `Authorization`.
 
 use std::sync::Arc;
 
@@ -16,17 +16,17 @@ use crate::{
     web::{App, Neighbour, api::refused},
 };
 
-/// What a page's own refreshes carry: they are no activity of its viewer.
+/// Header that marks a page's automatic refresh, which does not count as user activity.
 const LIVE: &str = "x-pflex-live";
 
-/// Somebody who is logged in, for one request.
+/// The authenticated user of one request.
 pub(crate) struct Viewer {
     pub(crate) name: String,
     pub(crate) role: UserRole,
     pub(crate) caller: Caller,
-    /// None for a program, which has no pages that another site could misuse.
+    /// `None` for an API client, which needs no CSRF protection.
     pub(crate) session: Option<Arc<Session>>,
-    /// The page itself asks, to become newer; nobody reads what is said only once.
+    /// Set for an automatic refresh, which must not consume one-time notices.
     pub(crate) is_live: bool,
     _token_is_used: Option<OwnedRwLockReadGuard<Tokens>>,
 }
@@ -40,7 +40,7 @@ impl Viewer {
         self.session.as_ref().map_or("", |session| &session.csrf)
     }
 
-    /// Whether a change with this proof was asked for in a page of this session, or by a program.
+    /// Checks the CSRF token. API clients need none.
     pub(crate) fn asked_for_it(&self, csrf: &str) -> bool {
         self.session.is_none() || (!csrf.is_empty() && equal_in_constant_time(csrf.as_bytes(), self.csrf().as_bytes()))
     }
@@ -122,7 +122,7 @@ impl FromRequestParts<Arc<App>> for Viewer {
     }
 }
 
-/// Whether the browser says that a request comes from a page of this console, or from no page at all. Programs say nothing.
+/// Whether `Sec-Fetch-Site` shows a same-origin or user-initiated request. API clients omit the header and pass.
 pub(crate) fn is_of_this_site(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site").and_then(|value| value.to_str().ok());
     site.is_none_or(|site| site == "same-origin" || site == "none")

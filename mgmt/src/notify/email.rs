@@ -1,5 +1,5 @@
-//! Alerts as e-mail, one message to each recipient. What people typed, such as the name of a pool, is text of the subject and of the
-//! body, and can neither begin another header nor end the message.
+//! E-mail notifications, one message per recipient. User input, such as a pool name, appears only as subject and body
+//! text, and can neither inject a header nor end the message.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -22,32 +22,32 @@ use serde::{Deserialize, Serialize};
 use super::{ANSWER_TIME, Failure, News, ehlo};
 use crate::{http::Authority, show};
 
-/// Each gets a message of its own; a list of a mail server takes more.
+/// Maximum recipients, each of which gets its own message; use a mailing list for more.
 const MOST_RECIPIENTS: usize = 32;
-/// Conversations with the mail server for one alert: servers take only some from one host.
+/// Concurrent SMTP connections for one alert; servers limit connections per host.
 const AT_ONCE: usize = 4;
 /// Of the subject, in characters: mail programs show no more, and the body has the rest.
 const MOST_SUBJECT: usize = 150;
 
-/// How the way to the mail server is protected.
+/// Transport security of the SMTP connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Encryption {
-    /// It begins in the clear, and goes on only by TLS. Port 587.
+    /// Mandatory STARTTLS. Port 587.
     StartTls,
-    /// From the first byte. Port 465.
+    /// Implicit TLS. Port 465.
     Tls,
     None,
 }
 
-/// A mail server, and who gets what from whom.
+/// The e-mail settings: server, sender and recipients.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Mail {
     server: Endpoint,
     encryption: Encryption,
     from: Address,
     to: Vec<Address>,
-    /// If the server asks for one.
+    /// SMTP credentials, if the server requires them.
     login: Option<Login>,
     /// Overrides [`ehlo::default_name`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -67,7 +67,7 @@ impl std::fmt::Debug for Login {
 }
 
 impl Encryption {
-    /// As it is typed.
+    /// Returns the value as users write it.
     pub(crate) const fn word(self) -> &'static str {
         match self {
             Self::StartTls => "starttls",
@@ -78,7 +78,7 @@ impl Encryption {
 }
 
 impl Mail {
-    /// From what was typed; `login` is a name and a password, both empty if the server asks for none.
+    /// Validates user input. `login` is a name and a password, both empty for no authentication.
     pub(crate) fn parse(
         server: &str,
         encryption: Encryption,
@@ -112,7 +112,7 @@ impl Mail {
         Ok(Self { ehlo_name: (!name.is_empty()).then(|| name.to_owned()), ..self })
     }
 
-    /// As it is kept; the file is its owner's alone.
+    /// Serialises the settings, with the password, for the database, which only its owner can read.
     pub(crate) fn to_setting(&self) -> String {
         serde_json::to_string(self).expect("its types are those of JSON")
     }
@@ -125,7 +125,7 @@ impl Mail {
         self.to.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
 
-    /// What was typed, by field, for whoever changes some of it; never the password.
+    /// Returns the current values for prefilling the form; never the password.
     pub(crate) fn typed(&self) -> [(&'static str, String); 6] {
         let user = self.login.as_ref().map(|login| login.user.clone());
         [
@@ -138,7 +138,8 @@ impl Mail {
         ]
     }
 
-    /// The password that is set, if it is for this user of this server, reached in this way: it must go nowhere else.
+    /// Returns the stored password only if server, encryption and user are unchanged, so that it is never sent
+    /// elsewhere.
     pub(crate) fn password_for(&self, server: &str, encryption: Encryption, user: &str) -> Option<&str> {
         let is_same = self.server.to_string() == server && self.encryption == encryption;
         self.login.as_ref().filter(|login| is_same && login.user == user).map(|login| login.password.as_str())
@@ -192,11 +193,11 @@ impl Mail {
     }
 }
 
-/// What became of one alert, by recipient.
+/// Delivery results of one notification, by recipient.
 pub(super) type Outcomes = HashMap<Address, Result<(), Failure>>;
 
-/// One message to each recipient, so that one whom the server refuses does not take it from the others. Who has it, or was refused
-/// for good, in an earlier attempt is left out. Returns what was answered.
+/// Sends one message per recipient, so that a rejected recipient does not affect the others. Skips recipients that an
+/// earlier attempt reached or that failed permanently. Returns a summary of the result.
 pub(super) async fn send(
     mail: &Mail,
     authorities: &[Authority],
@@ -236,7 +237,7 @@ async fn send_to(
     news: &News,
 ) -> Result<(), Failure> {
     let message = mail.message(news, to).map_err(|error| Failure { why: error.to_string(), may_pass: false })?;
-    // Each step has its time; the whole conversation has three of them.
+    // Each SMTP step has its own timeout; the whole session gets three times that.
     let whole = Duration::from_secs(3 * ANSWER_TIME.as_secs());
     match tokio::time::timeout(whole, transport.send(message)).await {
         Ok(Ok(_)) => Ok(()),
@@ -245,7 +246,7 @@ async fn send_to(
     }
 }
 
-/// With what the server itself said, which stands in the source.
+/// Formats an error with its sources, which contain the server's reply.
 fn causes(error: &dyn std::error::Error) -> String {
     let sources = std::iter::successors(error.source(), |error| error.source());
     sources.fold(error.to_string(), |text, cause| {
@@ -279,7 +280,7 @@ mod tests {
         Mail::parse(server, encryption, "pflex@example.org", to, ("", ""))
     }
 
-    /// One conversation of a mail server, which says of a recipient what `answer_to` says. Returns recipient and message.
+    /// Serves one SMTP session, answering each recipient with `answer_to`. Returns recipient and message.
     async fn converse(
         stream: impl AsyncRead + AsyncWrite + Unpin,
         answer_to: impl Fn(&str) -> &'static str,
@@ -315,7 +316,7 @@ mod tests {
         }
     }
 
-    /// A mail server that holds its conversations side by side.
+    /// Starts a mock SMTP server that serves sessions concurrently.
     async fn server(
         answer_to: impl Fn(&str) -> &'static str + Send + Sync + 'static,
     ) -> (String, mpsc::Receiver<(String, String)>) {

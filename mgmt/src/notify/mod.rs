@@ -1,6 +1,5 @@
-//! Tells others what is raised, what becomes worse and what is resolved: a [`webhook`] and people by [`email`], each if it is set.
-//! One that does not take a message is tried again for a while, and never holds up the other; the pages have every alert in any
-//! case.
+//! Sends notifications of raised, escalated and resolved alerts by [`webhook`] and [`email`], where configured. Failed
+//! deliveries are retried for a while, and one channel never blocks the other. The pages show every alert regardless.
 
 mod chat;
 mod ehlo;
@@ -20,23 +19,23 @@ pub(crate) use chat::Format;
 use email::Outcomes;
 pub(crate) use email::{Encryption, Mail};
 
-/// Before each further attempt; after the last one the alert is given up.
+/// Delay before each retry; after the last retry the notification is dropped.
 const PAUSES_S: [u64; 5] = [1, 5, 30, 120, 600];
-/// For a webhook's answer, and for a whole conversation with a mail server.
+/// Timeout of a webhook request, and of each SMTP step.
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 
-/// Of each way: messages that are tried again and again at a time. While there are so many, further ones wait.
+/// Maximum deliveries in flight per channel, including retries; further ones queue.
 const MOST_UNDER_WAY: usize = 64;
-/// Of each way; beyond that the newest are dropped, and the pages still show them.
+/// Queue capacity per channel. On overflow the newest notifications are dropped; the pages still show the alerts.
 const MOST_WAITING: usize = 1_024;
 
 /// The key under which a chosen [`Format`] is stored. It is apart from the URL, which release 0.3.0 reads as it is.
 const WEBHOOK_FORMAT: &str = "webhook_format";
 
-/// What is said of an alert that is over.
+/// The event name for a resolved alert.
 const RESOLVED: &str = "resolved";
 
-/// How somebody is told.
+/// A notification channel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Way {
     Webhook,
@@ -60,14 +59,14 @@ impl Way {
     }
 }
 
-/// Why a message was not taken.
+/// A failed delivery.
 struct Failure {
     why: String,
-    /// It may be taken later.
+    /// Whether a retry may succeed.
     may_pass: bool,
 }
 
-/// Why a test reached nobody.
+/// Why a test notification failed.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum TestError {
     #[error("no {0} is set; set one first")]
@@ -76,10 +75,10 @@ pub(crate) enum TestError {
     Failed(String),
 }
 
-/// One message.
+/// One notification.
 #[derive(Clone, Debug)]
 struct News {
-    /// Which console speaks.
+    /// The sending console's name.
     console: Arc<str>,
     /// `raised`, `worse`, `resolved`, or `test`, which is about no alert.
     event: &'static str,
@@ -98,12 +97,12 @@ impl News {
     }
 }
 
-/// Cheap to clone.
+/// Delivers notifications and stores their settings. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Notifier {
     store: Store,
     hook: ureq::Agent,
-    /// Which console speaks.
+    /// The sending console's name.
     name: Arc<str>,
 }
 
@@ -112,7 +111,7 @@ impl Notifier {
         Self { store, hook: http::agent(ANSWER_TIME, None, &http::authorities()), name: name.into() }
     }
 
-    /// Where alerts are posted from now on; nowhere if it is empty. Without a format, the URL decides.
+    /// Sets the webhook URL; an empty one disables it. Without a format, the URL decides.
     pub(crate) async fn set_webhook(&self, url: &str, format: Option<Format>) -> Result<(), String> {
         if !url.is_empty() {
             http::parse_address(url)?;
@@ -122,7 +121,7 @@ impl Notifier {
         self.set(Way::Webhook, url.to_owned()).await
     }
 
-    /// To whom alerts are mailed from now on.
+    /// Stores the e-mail settings; `None` disables e-mail.
     pub(crate) async fn set_email(&self, mail: Option<&Mail>) -> Result<(), String> {
         self.set(Way::Email, mail.map(Mail::to_setting).unwrap_or_default()).await
     }
@@ -131,7 +130,7 @@ impl Notifier {
         self.store.put_setting(way.setting(), value).await.map_err(|error| error.to_string())
     }
 
-    /// Who is told, in words for a page.
+    /// Returns the configured destinations, for display.
     pub(crate) async fn told(&self) -> Vec<String> {
         let mut told = Vec::new();
         told.extend(self.setting(Way::Webhook).await);
@@ -149,7 +148,7 @@ impl Notifier {
         self.store.setting(WEBHOOK_FORMAT).await.ok()??.parse().ok()
     }
 
-    /// How alerts are mailed, if they are.
+    /// Returns the e-mail settings, if any.
     pub(crate) async fn mail(&self) -> Option<Mail> {
         Mail::of_setting(&self.setting(Way::Email).await?)
     }
@@ -163,7 +162,8 @@ impl Notifier {
             .map_err(|failure| TestError::Failed(failure.why))
     }
 
-    /// Until the monitor ends. Each way has its own queue, so that one that takes nothing does not hold up the other.
+    /// Delivers alert changes until the monitor stops. Each channel has its own queue, so that a stuck one does not
+    /// block the other.
     pub(crate) async fn run(self, mut changes: mpsc::Receiver<Change>) {
         let (hook, for_hook) = mpsc::channel(MOST_WAITING);
         let (mail, for_mail) = mpsc::channel(MOST_WAITING);
@@ -174,7 +174,7 @@ impl Notifier {
                     Change::Raised(alert) => ("raised", alert),
                     Change::Worse(alert) => ("worse", alert),
                     Change::Resolved(alert) => (RESOLVED, alert),
-                    // Whoever was told of it finds the rest in the pages.
+                    // These changes are shown only in the pages.
                     Change::Updated(_) | Change::Acknowledged(_) => continue,
                 };
                 let news = News { console: Arc::clone(&console), event, alert: Some(alert) };
@@ -188,7 +188,7 @@ impl Notifier {
         tokio::join!(sorting, self.deliver_all(Way::Webhook, for_hook), self.deliver_all(Way::Email, for_mail));
     }
 
-    /// One that cannot be delivered does not hold up the others.
+    /// Delivers a channel's notifications concurrently, so that a failing one does not block the others.
     async fn deliver_all(&self, way: Way, mut waiting: mpsc::Receiver<News>) {
         let mut delivering = JoinSet::new();
         while let Some(news) = waiting.recv().await {
@@ -204,7 +204,7 @@ impl Notifier {
     async fn deliver(&self, way: Way, news: &News) {
         let mut outcomes = Outcomes::default();
         for pause_s in PAUSES_S.into_iter().map(Some).chain([None]) {
-            // Asked anew each time: a wrong address is mended by setting the right one.
+            // Reread on each attempt, so that correcting a wrong address takes effect.
             let Some(setting) = self.setting(way).await else { return };
             let Err(failure) = self.send(way, &setting, news, &mut outcomes).await else { return };
             match pause_s.filter(|_| failure.may_pass) {
@@ -214,7 +214,7 @@ impl Notifier {
                     return;
                 }
             }
-            // Whoever hears only now that it was raised would look for what is over, perhaps after hearing that it is.
+            // Do not retry a resolved alert: "raised" could arrive after "resolved".
             if self.is_outdated(news).await {
                 return;
             }
@@ -228,7 +228,7 @@ impl Notifier {
         }
     }
 
-    /// What was answered. `outcomes` are those of earlier attempts with the same news.
+    /// Makes one delivery attempt and returns a summary. `outcomes` holds the results of earlier attempts.
     async fn send(&self, way: Way, setting: &str, news: &News, outcomes: &mut Outcomes) -> Result<String, Failure> {
         match way {
             Way::Webhook => webhook::post(&self.hook, setting, self.webhook_format().await, news).await,
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
     use crate::alert::{Finding, Rule, Severity};
 
-    /// As bad as names can be.
+    /// Returns a sample notification about `object`.
     pub(super) fn news(object: &str) -> News {
         let finding = Finding {
             rule: Rule::Server,

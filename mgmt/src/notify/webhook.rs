@@ -24,7 +24,7 @@ pub(super) fn message(news: &News) -> Value {
     message
 }
 
-/// What was answered.
+/// Posts one notification and returns a summary of the response.
 pub(super) async fn post(agent: &Agent, url: &str, format: Option<Format>, news: &News) -> Result<String, Failure> {
     let url = http::parse_address(url).map_err(|why| Failure { why, may_pass: false })?;
     let format = format.unwrap_or_else(|| Format::detect(&url));
@@ -43,7 +43,7 @@ pub(super) async fn post(agent: &Agent, url: &str, format: Option<Format>, news:
                 400 | 422 => format!(": it may want another format than `{}`", format.name()),
                 _ => String::new(),
             };
-            // What it holds against this message it will hold against it again; too slow and too much it may be only now.
+            // Only server errors, timeouts and rate limits are worth a retry.
             let may_pass = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
             Err(Failure { why: format!("the webhook answered with status {status}{what_to_do}"), may_pass })
         }

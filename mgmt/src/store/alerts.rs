@@ -5,7 +5,7 @@ use rusqlite::{Connection, Row, params};
 use super::{Store, StoreError, signed, unsigned};
 use crate::alert::{Alert, Finding, Rule, Severity};
 
-/// Resolved alerts that are kept: years of a well cluster, and a few MiB at most.
+/// Number of resolved alerts kept: years for a healthy cluster, and a few MiB at most.
 const MOST_KEPT: i64 = 20_000;
 
 const COLUMNS: &str =
@@ -22,7 +22,7 @@ impl Store {
         .await
     }
 
-    /// The newest so many, and before them those that are still open; the newest first.
+    /// Returns the latest `limit` alerts and all older open ones, newest first.
     pub(crate) async fn alerts(&self, limit: u32) -> Result<Vec<Alert>, StoreError> {
         // Ids have no gaps, and both sides of the condition have an index.
         let wanted = "resolved_at_ms IS NULL OR id > (SELECT max(id) FROM alerts) - ? ORDER BY id DESC";
@@ -35,7 +35,7 @@ impl Store {
         self.run(move |connection| Ok(!select(connection, over, [signed(id)])?.is_empty())).await
     }
 
-    /// Writes them as they are now.
+    /// Inserts or updates alerts, and prunes old resolved ones.
     pub(crate) async fn put_alerts(&self, alerts: Vec<Alert>) -> Result<(), StoreError> {
         self.run(move |connection| {
             let transaction = connection.transaction()?;
@@ -72,7 +72,7 @@ fn put(connection: &Connection, alert: &Alert) -> rusqlite::Result<()> {
 fn select(connection: &Connection, filter: &str, values: impl rusqlite::Params) -> rusqlite::Result<Vec<Alert>> {
     let mut statement = connection.prepare_cached(&format!("SELECT {COLUMNS} FROM alerts WHERE {filter}"))?;
     let rows = statement.query_map(values, alert)?;
-    // One of a rule that a later version had is left out.
+    // Skips alerts whose rule only a later release knows.
     rows.filter_map(Result::transpose).collect()
 }
 

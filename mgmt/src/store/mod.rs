@@ -1,7 +1,8 @@
 //! The console's own SQLite file, `mgmt.db`: sessions, alerts with their history, samples, and what was configured in pages.
 //!
-//! One connection behind a lock: writes are few and small, and reads take microseconds. Losing the last of them in a power cut
-//! loses no data of the cluster, so commits do not wait for the disk. The file is its owner's alone, because it has tokens.
+//! One connection behind a lock: writes are few and small, and reads take microseconds. Commits are not synced, because
+//! losing the last ones on power loss affects no cluster data. Only the owner can read the file, because it holds
+//! tokens.
 
 mod alerts;
 mod samples;
@@ -24,34 +25,34 @@ use rusqlite_migration::{M, Migrations};
 
 pub(crate) use sessions::SessionRow;
 
-/// Each step once, in this order, for ever.
+/// Schema migrations, each applied once, in order. Append only.
 const MIGRATIONS: &[M<'_>] = &[M::up(include_str!("schema_1.sql"))];
 
-/// A file that cannot be used.
+/// Why the database cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Its directory or its rights.
+    /// Creating the directory or file, or setting its permissions, failed.
     #[error("cannot make {path}")]
     File {
-        /// Which.
+        /// The database file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// SQLite's word.
+    /// SQLite returned an error.
     #[error("the console's database fails; if it is damaged, move `mgmt.db` away, and a new one is made")]
     Sql(#[from] rusqlite::Error),
-    /// Its tables, possibly of a newer version.
+    /// Schema migration failed; the file may be from a newer release.
     #[error("cannot bring the console's database up to date")]
     Migration(#[from] rusqlite_migration::Error),
 }
 
-/// Cheap to clone.
+/// Handle to the database. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
     connection: Arc<Mutex<Connection>>,
-    /// What was done last went wrong. Samples are written all the time, so this is never old.
+    /// Whether the last operation failed. Samples are written continually, so this is always current.
     fails: Arc<AtomicBool>,
 }
 
@@ -61,7 +62,7 @@ impl Store {
         let path = dir.join("mgmt.db");
         let failed = |source| StoreError::File { path: path.clone(), source };
         fs::create_dir_all(dir).map_err(failed)?;
-        // Before SQLite writes anything into it; the files beside it get the same rights.
+        // Restrict permissions before SQLite writes anything; its side files inherit them.
         let file = fs::File::options().create(true).append(true).open(&path).map_err(failed)?;
         file.set_permissions(Permissions::from_mode(0o600)).map_err(failed)?;
         // Closing any descriptor of a file releases all POSIX locks of the process on it. Without SQLite's lock, an outside reader
@@ -82,7 +83,7 @@ impl Store {
         Self::prepared(Connection::open_in_memory().unwrap()).unwrap()
     }
 
-    /// Does something with the database, off the threads that serve.
+    /// Runs `work` on the connection, in a blocking thread.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
@@ -101,7 +102,7 @@ impl Store {
     }
 }
 
-/// A number as SQLite has it. Ids and times of the wall clock never come near the sign.
+/// Converts to SQLite's signed integer. Ids and wall-clock times never overflow it.
 fn signed(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

@@ -6,7 +6,7 @@ use super::{Store, StoreError, signed, unsigned};
 use crate::samples::{Metric, Point, TIERS, Tier, thin_out};
 
 impl Store {
-    /// Keeps what was measured now, makes coarser samples of spans that are over, and forgets what is too old.
+    /// Stores new samples, downsamples completed spans, and deletes expired samples.
     pub(crate) async fn put_samples(&self, now_s: u64, values: Vec<(Metric, f64)>) -> Result<(), StoreError> {
         self.run(move |connection| {
             let transaction = connection.transaction()?;
@@ -33,14 +33,13 @@ impl Store {
         .await
     }
 
-    /// What one metric was since then, oldest first.
+    /// Returns a metric's points from `since_s` on, oldest first.
     pub(crate) async fn points(&self, tier: Tier, metric: Metric, since_s: u64) -> Result<Vec<Point>, StoreError> {
         self.run(move |connection| points(connection, tier, metric, since_s..u64::MAX)).await
     }
 }
 
-/// Makes the coarse samples that are missing, those of the time in which no console ran included. The span that goes on is
-/// made when it is over.
+/// Computes the missing coarse samples of completed spans, including spans that ended while the console was down.
 fn coarsen(connection: &Connection, fine: Tier, coarse: Tier, metric: Metric, now_s: u64) -> rusqlite::Result<()> {
     let sql = "SELECT max(at_s) FROM samples WHERE span_s = ? AND metric = ?";
     let key = params![signed(coarse.span_s), metric.code()];

@@ -30,10 +30,10 @@ use crate::{
     show,
 };
 
-/// Where a page puts the proof that a change was asked for in it.
+/// The header that carries the CSRF token.
 const PROOF: &str = "x-csrf-token";
 
-/// An error as programs read it.
+/// Builds a JSON error response.
 pub(crate) fn refused(status: StatusCode, why: &str) -> Response {
     (status, Json(json!({"error": why}))).into_response()
 }
@@ -64,7 +64,7 @@ pub(super) async fn list(
     response
 }
 
-/// The verdict, as on the overview.
+/// Returns the cluster's health, as on the overview.
 pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
     let view = app.monitor.view();
     let Some(reading) = &view.reading else {
@@ -92,7 +92,7 @@ pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
     .into_response()
 }
 
-/// As on the overview: what clients measured last.
+/// Returns the busiest volumes, as on the overview.
 pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response {
     let one = |io: &VolumeIo| {
         json!({
@@ -106,7 +106,7 @@ pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response 
     Json(app.monitor.view().measured.io.busiest.iter().map(one).collect::<Vec<_>>()).into_response()
 }
 
-/// All of the record is verified for this.
+/// Verifies the whole token audit log and returns the result.
 pub(super) async fn audit(_: State<Arc<App>>, viewer: Viewer) -> Response {
     match ask!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
         Ok(audit) => {

@@ -1,5 +1,4 @@
-//! A backup of the cluster's metadata, as a download for administrators. It goes through the console as it comes, and is never a
-//! file here.
+//! Metadata backup download for administrators. The console streams it and stores nothing.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,12 +20,12 @@ use crate::{
     show,
 };
 
-/// Where it is.
+/// The download's URL path.
 pub(super) const PATH: &str = "/api/v1/cluster/backup";
-/// Between two parts of it.
+/// Timeout between two messages of the backup stream.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// On the page of the cluster.
+/// Renders the download link for the cluster page.
 pub(super) fn offer() -> Markup {
     html! {
         p {
@@ -36,8 +35,8 @@ pub(super) fn offer() -> Markup {
     }
 }
 
-/// The cluster refuses it to whom it is not for. One that breaks off ends without its end, which browsers and programs notice, and
-/// so does who restores it.
+/// Streams a backup; the cluster checks the role. An interrupted download lacks its ending, which HTTP clients and the
+/// restore both detect.
 pub(super) async fn download(_: State<Arc<App>>, viewer: Viewer) -> Response {
     let parts = match ask!(viewer.caller, ClusterClient.backup(BackupRequest::default())) {
         Ok(parts) => parts,

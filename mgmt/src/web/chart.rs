@@ -8,7 +8,7 @@ use crate::samples::Point;
 
 const WIDTH: f64 = 600.0;
 const HEIGHT: f64 = 120.0;
-/// Spans without a sample after which a line is broken: a silent source is no straight line.
+/// Number of spans without a sample after which the line is broken rather than interpolated.
 const GAP: u64 = 3;
 
 /// One line of a chart.
@@ -18,14 +18,14 @@ pub(crate) struct Line {
     pub(crate) points: Vec<Point>,
 }
 
-/// What a chart is of.
+/// A chart's data and axes.
 pub(crate) struct Chart {
     pub(crate) title: &'static str,
     pub(crate) lines: Vec<Line>,
     pub(crate) unit: fn(f64) -> String,
     /// Seconds since 1970.
     pub(crate) range_s: std::ops::Range<u64>,
-    /// Between two samples.
+    /// Interval between samples.
     pub(crate) span_s: u64,
 }
 
@@ -80,7 +80,7 @@ impl Chart {
     }
 }
 
-/// The next of 1, 2 and 5 with zeros, so that the scale does not move with each sample.
+/// Rounds up to 1, 2 or 5 times a power of ten, so that the scale does not move with each sample.
 fn ceiling(peak: f64) -> f64 {
     if peak <= 0.0 {
         return 1.0;

@@ -1,4 +1,4 @@
-//! What holds for every answer and every connection.
+//! Security headers, connection limits and client address resolution.
 
 use std::{
     convert::Infallible,
@@ -23,7 +23,7 @@ use super::App;
 /// 200 viewers with six connections each.
 const MOST_CONNECTIONS: usize = 1_500;
 
-/// Only what the console itself serves, no script in a page, and no page inside another.
+/// Content security policy: same-origin resources only, no inline scripts, no framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
@@ -35,12 +35,12 @@ pub(super) async fn harden(mut response: Response) -> Response {
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("same-origin"));
     headers.insert("cross-origin-opener-policy", HeaderValue::from_static("same-origin"));
     headers.insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
-    // Pages are about now, and a shared browser must not show them after the logout.
+    // Pages show live state, and a shared browser must not show them after logout.
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
 }
 
-/// Who connected: a browser, or the proxy in front.
+/// The TCP peer: a browser or the reverse proxy.
 #[derive(Clone, Debug)]
 pub(crate) struct Neighbour {
     address: IpAddr,
@@ -67,17 +67,18 @@ impl Connected<IncomingStream<'_, Connections>> for Neighbour {
     }
 }
 
-/// A browser, also behind the proxy.
+/// The originating client, directly connected or behind the proxy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Browser {
-    /// Wrong passwords count for it, and not for the console or its proxy.
+    /// The address used for login throttling, rather than the console's or the proxy's.
     pub(crate) address: IpAddr,
-    /// It came by TLS, so its cookies never need to go another way.
+    /// Whether the client uses TLS, so that its cookies can be marked `Secure`.
     pub(crate) is_secure: bool,
 }
 
 impl Browser {
-    /// Anybody can write the header. Only the configured proxy is believed, and only the entry that it added itself: the last.
+    /// Resolves the client. `X-Forwarded-For` can be forged, so only its last entry, added by the configured proxy, is
+    /// trusted.
     fn of(neighbour: &Neighbour, proxy: Option<IpAddr>, headers: &HeaderMap) -> Self {
         if proxy != Some(neighbour.address) {
             return Self { address: neighbour.address, is_secure: neighbour.is_encrypted };

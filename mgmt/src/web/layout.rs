@@ -1,4 +1,4 @@
-//! What all pages have around them: the way to the others, the verdict, who is logged in.
+//! The common page frame: navigation, cluster health and the logged-in user.
 
 use axum::{
     http::StatusCode,
@@ -17,7 +17,7 @@ pub(crate) struct Page<'a> {
     pub(crate) body: Markup,
 }
 
-/// The whole page for somebody who is logged in.
+/// Renders a whole page for a logged-in user.
 pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
     let view = app.monitor.view();
     let notice = viewer.session.as_ref().filter(|_| !viewer.is_live).and_then(|session| session.take_notice());
@@ -45,7 +45,7 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
                 button.plain { "Log out" }
             }
         }
-        // The overview says it in large.
+        // The overview has its own, larger health display.
         @if page.at != "/" { section #verdict .verdict-line data-live aria-label="State of the cluster" { (verdict_line(&view)) } }
         p #unheard .notice.bad role="alert" hidden { "The console does not answer; what you see may be old." }
         main #main tabindex="-1" {
@@ -78,7 +78,7 @@ fn verdict_line(view: &View) -> Markup {
     }
 }
 
-/// A page that says why there is none, also to somebody who is not logged in.
+/// Renders an error page, which needs no login.
 pub(crate) fn failure(status: StatusCode, title: &str, why: &str) -> Response {
     let body = html! {
         main.alone { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } }
@@ -86,7 +86,7 @@ pub(crate) fn failure(status: StatusCode, title: &str, why: &str) -> Response {
     (status, Html(shell(title, false, &body).into_string())).into_response()
 }
 
-/// `is_live` pages follow the cluster.
+/// Renders the HTML document. With `is_live`, the page refreshes as the cluster changes.
 pub(crate) fn shell(title: &str, is_live: bool, body: &Markup) -> Markup {
     html! {
         (DOCTYPE)

@@ -1,4 +1,4 @@
-//! The lists of the console: what each is called, where it is, and its rows, asked of the cluster as the viewer.
+//! The console's lists: their titles, paths and rows, which are fetched as the logged-in user.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
@@ -19,12 +19,12 @@ use super::{
 };
 use crate::{cluster::ask, login::Viewer};
 
-/// Rows of what has no end.
+/// Row limits for unbounded lists.
 const MOST_EVENTS: u32 = 4_096;
 const MOST_ALERTS: u32 = 5_000;
 const MOST_TOKENS: u32 = 1_000;
 
-/// One kind of thing.
+/// Identifies a list by the kind of its objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum List {
     Volumes,
@@ -111,7 +111,7 @@ impl List {
         }
     }
 
-    /// How the cluster names one of them, before its name; none where one has no page of its own.
+    /// Returns the type prefix in the cluster's object names, like `volume`; `None` if the objects have no detail page.
     pub(crate) const fn noun(self) -> Option<&'static str> {
         match self {
             Self::Volumes => Some("volume"),
@@ -134,7 +134,7 @@ impl List {
         }
     }
 
-    /// The others are found from those.
+    /// Whether the menu shows this list; the others are linked from related lists.
     pub(crate) const fn is_in_menu(self) -> bool {
         !matches!(
             self,
@@ -148,7 +148,7 @@ impl List {
         )
     }
 
-    /// What somebody may look for who looks at this one.
+    /// Returns the related lists that this one links to.
     pub(crate) const fn beside(self) -> &'static [Self] {
         match self {
             Self::Pools => &[Self::Groups, Self::Rebuilds],
@@ -167,7 +167,7 @@ impl List {
         }
     }
 
-    /// Who may see it: the cluster refuses the others.
+    /// Returns the minimum role for viewing the list, which the cluster enforces.
     pub(crate) const fn role(self) -> UserRole {
         match self {
             Self::Users | Self::Keys => UserRole::Admin,
@@ -327,7 +327,7 @@ impl List {
         }
     }
 
-    /// All rows, or that of one object; of a name that there is not, the cluster's error.
+    /// Fetches all rows, or the row of `name`. An unknown name yields the cluster's error.
     pub(crate) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
         let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned() });
         let view = app.monitor.view();
@@ -336,7 +336,7 @@ impl List {
         let rows = match self {
             Self::Volumes => {
                 let mut volumes = ask!(caller, AdminClient.list_volumes(list))?.volumes;
-                // A snapshot is on the page of its volume, as long as that is there.
+                // Snapshots are listed on their volume's page while that volume exists.
                 let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
                 volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
                 let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());

@@ -1,4 +1,4 @@
-//! Tells open pages that there is something new; they then fetch themselves again, with all rights checked anew.
+//! Server-sent events that tell open pages to refresh. Each refresh is authorised again.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -17,11 +17,11 @@ use crate::{cluster::View, login::Viewer, show};
 
 /// Streams at a time: 200 viewers with several pages each.
 pub(crate) const MOST_FOLLOWERS: usize = 1_000;
-/// A page is fetched no more often.
+/// Minimum interval between refreshes of a page.
 const CALM: Duration = Duration::from_secs(1);
-/// A stream says something at least this often; a page that hears nothing says so.
+/// Keep-alive interval. A page that receives nothing shows a warning.
 const BEAT: Duration = Duration::from_secs(5);
-/// Who follows is asked again who it is after this time: a session may have ended.
+/// Maximum lifetime of a stream; reconnecting checks that the session is still valid.
 const LONGEST: Duration = Duration::from_secs(600);
 
 pub(super) async fn follow(State(app): State<Arc<App>>, viewer: Viewer) -> Response {
@@ -46,11 +46,11 @@ pub(super) async fn follow(State(app): State<Arc<App>>, viewer: Viewer) -> Respo
         }
     });
     let beat = KeepAlive::new().interval(BEAT).event(Event::default().event("beat").data("1"));
-    // A proxy that collects an answer before it passes it on would keep the news to itself; nginx is told so.
+    // Disables response buffering in nginx, which would delay events.
     ([("x-accel-buffering", "no")], Sse::new(events.boxed()).keep_alive(beat)).into_response()
 }
 
-/// Differs when a page would look different.
+/// Returns a fingerprint that changes when a page would look different.
 fn mark(view: &View) -> String {
     let revision = view.reading.as_ref().map_or(0, |reading| reading.status.revision);
     let health = view.reading.as_ref().map_or("", |reading| reading.health());

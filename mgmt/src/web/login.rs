@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::{App, guard::Browser, layout::shell};
 use crate::login::{Credentials, LoginError, Viewer, is_of_this_site};
 
-/// From a link, or from the form.
+/// Login parameters, from a link or the form.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub(super) struct Asked {
@@ -24,7 +24,7 @@ pub(super) struct Asked {
     next: String,
 }
 
-/// The form. A link with a code logs in at once, unless another site led here: it could make somebody work as somebody else.
+/// Shows the login form. A link with a code logs in at once, unless the request is cross-site (login CSRF).
 pub(super) async fn ask(
     State(app): State<Arc<App>>,
     browser: Browser,
@@ -61,7 +61,7 @@ async fn enter(app: &App, browser: Browser, asked: Asked) -> Response {
     };
     match app.sessions.login(&app.mdm, with, browser.address).await {
         Ok(cookie) => {
-            // Only a path of this console; `//host` and `/\host` are none, and browsers leave out tabs and ends of lines.
+            // Prevents open redirects: `//host` and `/\host` are not local paths, and browsers strip tabs and newlines.
             let is_path = asked.next.starts_with('/')
                 && !asked.next[1..].starts_with(['/', '\\'])
                 && !asked.next.contains(char::is_control);
@@ -104,7 +104,7 @@ pub(super) struct Proof {
     csrf: String,
 }
 
-/// Which no script reads, no other site has sent, and, where there is TLS, nothing sends without it.
+/// Sets the cookie with `HttpOnly`, `SameSite=Strict` and, under TLS, `Secure`.
 fn with_cookie(mut response: Response, browser: Browser, cookie: &str) -> Response {
     let secure = if browser.is_secure { "; Secure" } else { "" };
     if let Ok(value) = HeaderValue::from_str(&format!("{cookie}; Path=/; HttpOnly; SameSite=Strict{secure}")) {

@@ -11,10 +11,10 @@ use crate::{
     show,
 };
 
-/// On one page; the list of volumes has them all.
+/// Maximum mappings on an object's page; the volume list has them all.
 const MOST_ROWS: usize = 500;
 
-/// None for what has no mappings.
+/// Renders the mappings of a volume or client; `None` for other kinds of object.
 pub(super) async fn of(list: List, name: &str, viewer: &Viewer, known: &Reading) -> Option<Result<Markup, MdmError>> {
     let (title, wanted) = match list {
         List::Volumes => ("Clients that have it", name),

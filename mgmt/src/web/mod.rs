@@ -50,10 +50,10 @@ use lists::List;
 pub(crate) use live::MOST_FOLLOWERS;
 pub(crate) use telemetry::health;
 
-/// Of a form or a JSON object.
+/// Maximum size of a form or JSON body.
 const MOST_BODY_BYTES: usize = 64 << 10;
 
-/// What pages need.
+/// State shared by all handlers.
 pub(crate) struct App {
     pub(crate) monitor: Monitor,
     pub(crate) sessions: Sessions,
@@ -64,15 +64,15 @@ pub(crate) struct App {
     /// The name of the cookie. It has the port in it, because browsers give a host's cookies to all of its ports, and a host may
     /// have the consoles of several clusters.
     pub(crate) cookie: String,
-    /// In front of this console, if there is one.
+    /// The address of the TLS-terminating proxy, if any.
     pub(crate) tls_proxy: Option<IpAddr>,
-    /// What every process of the cluster shows to whoever asks.
+    /// The telemetry endpoints that every pflex process serves.
     pub(crate) telemetry: Pages,
-    /// Places for pages that follow the cluster.
+    /// Limits the number of live-update streams.
     pub(crate) followers: Arc<Semaphore>,
 }
 
-/// All that is served.
+/// Builds the router for all pages and APIs.
 pub(crate) fn router(app: Arc<App>) -> Router {
     routes()
         .router
@@ -83,7 +83,7 @@ pub(crate) fn router(app: Arc<App>) -> Router {
         .with_state(app)
 }
 
-/// Any address that is not one of the console's own.
+/// Handles unmatched paths: the PowerFlex gateway, or 404.
 async fn other(State(app): State<Arc<App>>, client: Browser, request: Request) -> Response {
     let path = request.uri().path();
     if gateway::is_gateway_path(path) {
@@ -95,7 +95,7 @@ async fn other(State(app): State<Arc<App>>, client: Browser, request: Request) -
     }
 }
 
-/// Routes and their addresses, which axum does not tell again: a test holds them against the document of the API.
+/// A router with its list of paths, which axum does not expose. A test compares them with the OpenAPI document.
 #[derive(Default)]
 struct Routes {
     router: Router<Arc<App>>,
@@ -144,7 +144,7 @@ fn routes() -> Routes {
 /// Each action, by its path in the table.
 const ACTION: &str = "/api/v1/{list}/{verb}";
 
-/// A text as a part of an address.
+/// Percent-encodes a URL component.
 pub(crate) fn encoded(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
@@ -164,7 +164,7 @@ mod tests {
     fn every_address_of_the_api_is_in_its_document() {
         let document = openapi::document();
         let served = routes().addresses.into_iter().filter(|address| address.starts_with("/api/"));
-        // The actions behind that one address are in the document by the table that they come from.
+        // Actions share one route, and are documented from the action table.
         let served: Vec<_> = served.filter(|address| address != ACTION).collect();
         assert!(served.len() > List::ALL.len());
         let missing: Vec<_> =

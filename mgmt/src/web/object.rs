@@ -1,4 +1,4 @@
-//! The page of one thing: what it is, why it is so, what can be done, and what happened to it.
+//! An object's detail page: properties, health explanation, actions and events.
 
 use std::sync::Arc;
 
@@ -73,7 +73,7 @@ pub(super) async fn object(
     layout::page(&app, &viewer, Page { title: &name, at: list.path(), body })
 }
 
-/// A part that could not be had does not take the others with it.
+/// Renders a failed section as its error, so that the rest of the page still shows.
 fn or_why(part: Result<Markup, MdmError>) -> Markup {
     part.unwrap_or_else(|error| html! { p.notice.bad { (explain(&error)) } })
 }

@@ -1,5 +1,5 @@
-//! The first page: is data safe, what goes on, what is to be done. It is made of the monitor's last view and costs the cluster
-//! nothing.
+//! The overview page: data safety, activity and open alerts. It is rendered from the monitor's latest view, without
+//! calls to the cluster.
 
 use std::sync::Arc;
 
@@ -29,12 +29,12 @@ use crate::{
     show,
 };
 
-/// What charts can show: seconds and words.
+/// Selectable chart ranges: seconds and label.
 const RANGES: [(u64, &str); 5] =
     [(900, "15 min"), (3_600, "hour"), (86_400, "day"), (7 * 86_400, "week"), (30 * 86_400, "month")];
-/// Log entries that a follower may lack; fewer are on their way.
+/// Raft log lag from which a follower is shown as behind; less is normal replication delay.
 const LAG_TO_SAY: u64 = 100;
-/// Use of space is followed over this time.
+/// Window of the capacity forecast.
 const TREND_S: u64 = 7 * 86_400;
 
 #[derive(Deserialize, Default)]
@@ -74,7 +74,7 @@ pub(super) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
     layout::page(&app, &viewer, Page { title: "Overview", at: "/", body })
 }
 
-/// The one sentence, and those of its reasons that are not among the alerts below it.
+/// Renders the health summary, with the reasons that the alerts below it do not cover.
 fn answer(reading: &Reading, view: &View) -> Markup {
     let (tone, said) = match (view.silent.is_some(), reading.health()) {
         (true, _) => (Tone::Bad, "The cluster is silent. This is what it said last."),

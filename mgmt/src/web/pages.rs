@@ -1,4 +1,4 @@
-//! Pages of lists, and what forms do.
+//! List pages and form submission.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ pub(super) async fn list(
     };
     let view = app.monitor.view();
     let known = view.reading.clone().unwrap_or_default();
-    // An address may have a secret in it, so only those who set it see it.
+    // A webhook URL may contain a secret, so only administrators see it.
     let told = if list == List::Alerts && viewer.may(UserRole::Admin) { Some(app.notifier.told().await) } else { None };
     let typed = if told.is_some() { typed(&app.notifier).await } else { Typed::new() };
     let body = html! {
@@ -72,7 +72,7 @@ pub(super) async fn list(
     layout::page(&app, &viewer, Page { title: list.title(), at: list.path(), body })
 }
 
-/// Whether anybody changed the record of tokens. All of it is verified for this, so only for a person who asks.
+/// Renders the integrity check of the token audit log. It verifies the whole log, so automatic refreshes skip it.
 async fn audit(viewer: &Viewer) -> Markup {
     let reply = match ask!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
         Ok(reply) => reply,
@@ -88,7 +88,7 @@ async fn audit(viewer: &Viewer) -> Markup {
     }
 }
 
-/// What a form asked for.
+/// Executes a submitted form.
 pub(super) async fn perform(
     State(app): State<Arc<App>>,
     viewer: Viewer,
@@ -179,7 +179,7 @@ pub(super) fn status_of_error(error: &MdmError) -> StatusCode {
     }
 }
 
-/// A page that the cluster did not give the content of.
+/// Renders the error page for a failed MDM call, or redirects to the login.
 pub(super) fn failed(error: &MdmError) -> Response {
     if is_logged_out(error) {
         return Redirect::to("/login").into_response();

@@ -1,5 +1,5 @@
-//! Where data is: domain, fault set, server, device, each with its state, and the devices with how full they are. Colours and bars
-//! are also words, for screen readers and for who does not tell colours apart. Pure.
+//! The topology diagram: domains, fault sets, servers and devices, with state and utilisation. Colours and bars have
+//! text equivalents for screen readers and colour-blind users. Pure.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ const MOST_DRAWN: usize = 600;
 
 type Servers<'a> = Vec<(&'a SdsRow, &'a Sds)>;
 
-/// Of a large cluster only the servers with which something is the matter.
+/// Renders the diagram. For a large cluster only unhealthy servers are drawn.
 pub(super) fn drawn(reading: &Reading, fill: &Fill) -> Markup {
     let (domains, left_out) = chosen(reading);
     let domain_name = |id| named(id, reading.domains.iter().map(|domain| (domain.id, &domain.name)));
@@ -31,7 +31,7 @@ pub(super) fn drawn(reading: &Reading, fill: &Fill) -> Markup {
         @for (domain, sets) in &domains {
             @if reading.domains.len() > 1 { h3 { "Domain " (domain_name(*domain)) } }
             @for (set, servers) in sets {
-                // A server without a set is one by itself.
+                // A server without a fault set is its own failure domain.
                 @let name = (*set != 0).then(|| format!("Fault set {}", set_name(*set)));
                 div.fault-set role=[name.is_some().then_some("group")] aria-label=[name.as_deref()] {
                     @if let Some(name) = &name { span.hint { (name) } }
@@ -42,7 +42,7 @@ pub(super) fn drawn(reading: &Reading, fill: &Fill) -> Markup {
     }
 }
 
-/// By domain and fault set, and how many there is no room for.
+/// Returns the servers to draw, by domain and fault set, and the number omitted.
 fn chosen(reading: &Reading) -> (BTreeMap<u32, BTreeMap<u32, Servers<'_>>>, usize) {
     let boxes = |row: &SdsRow| 1 + row.devices.len();
     let is_large = reading.servers.iter().map(boxes).sum::<usize>() > MOST_DRAWN;
@@ -81,7 +81,7 @@ fn device(device: &Device, percent: Option<u64>) -> Markup {
     html! {
         a class={ "device " (Tone::of(device_state(device)).class()) } href={ "/devices/" (device.id) } title=(said) aria-label=(said) {
             (device.id)
-            // What it shows is in the name of the link.
+            // Hidden from screen readers: the link's name has the same value.
             @if let Some(percent) = percent { svg aria-hidden="true" { rect width={ (percent) "%" } {} } }
         }
     }

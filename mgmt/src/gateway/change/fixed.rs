@@ -1,4 +1,5 @@
-//! Settings that this API cannot change. Asking for the value that holds succeeds; anything else is refused by name.
+//! Settings that this API cannot change. Requesting the current value succeeds; any other is refused, naming the
+//! setting.
 
 use pflex_common::registration::quoted;
 use serde_json::{Value, json};

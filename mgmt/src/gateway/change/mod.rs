@@ -1,4 +1,4 @@
-//! Requests that change something: which action leads where. Each checks all of its parameters before its first change.
+//! Dispatches mutating requests. Each validates all its parameters before its first change.
 
 mod fixed;
 mod mappings;
@@ -22,7 +22,7 @@ use super::{
 
 impl Call {
     pub(super) async fn change(&self, change: Change, params: &Params) -> Result<Value> {
-        // The MDM checks it too, but is not asked for a setting that holds already.
+        // The MDM checks the role too, but a no-op change never reaches the MDM.
         if self.role < UserRole::Operator {
             return Err(Error::new(StatusCode::FORBIDDEN, "Changes take the role operator or admin"));
         }

@@ -82,7 +82,7 @@ impl Call {
         Ok(())
     }
 
-    /// Snapshots of one moment, in the order of the targets, and their group.
+    /// Takes mutually consistent snapshots. Returns their ids in target order, and the snapshot group's id.
     async fn take(&self, targets: Vec<(Id, String)>, read_only: bool, protect_for_ms: u64) -> Result<(Vec<Id>, Id)> {
         let request = pb::CreateSnapshotsRequest {
             request: None,
@@ -108,7 +108,7 @@ impl Call {
         self.keep_if(id, rest.await).await
     }
 
-    /// The safety snapshot is removed: the client does not know of it, so nobody else would.
+    /// Restores a volume, then removes the safety snapshot, which the client does not know of and would leak.
     async fn restore(&self, id: Id, snapshot: Id) -> Result<()> {
         let (volume, snapshot) = (id.reference(), snapshot.reference());
         let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };

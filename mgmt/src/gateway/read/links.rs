@@ -11,11 +11,11 @@ use crate::gateway::id::Kind::{
 #[derive(Clone, Copy)]
 pub(super) enum Tie {
     All,
-    /// Those that have its id in this field.
+    /// Objects that have the owner's id in this field.
     Field(&'static str),
-    /// The volumes that are mapped to it.
+    /// The volumes mapped to the owner, an SDC.
     Mapping,
-    /// The servers with a device in it.
+    /// The servers with a device in the owner, a pool.
     Device,
 }
 

@@ -22,10 +22,10 @@ use crate::{
 
 /// The window of the clients' rates.
 const RATE_SECONDS: u32 = 10;
-/// A new leader hears every device within a second or two, or declares it lost after three.
+/// A new leader gets a report for every device within two seconds, or declares the device lost after three.
 const CAPACITY_TRIES: usize = 50;
 const CAPACITY_PAUSE: Duration = Duration::from_millis(200);
-/// PyPowerFlex asks for 216 of a pool. Each is answered for each object.
+/// Maximum properties in a query, each returned for every object. PyPowerFlex requests 216 for a pool.
 const MOST_PROPERTIES: usize = 1_024;
 
 /// Everything that statistics are computed from.
@@ -90,7 +90,7 @@ impl Call {
         Ok(Figures { pools, servers, volumes, members, traffic: self.app.monitor.view().measured.io.traffic.clone() })
     }
 
-    /// Waits for a new leader to hear the devices. Until then a full pool would look empty.
+    /// Lists the pools once every device has reported to the leader. Until then a full pool would look empty.
     async fn measured_pools(&self) -> Result<Vec<PoolRow>> {
         for _ in 0..CAPACITY_TRIES {
             let pools = self.pools().await?;

@@ -54,7 +54,7 @@ fn domain(domain: &pb::Domain, system: Id) -> Value {
         "systemId": system,
         "protectionDomainState": "Active",
         "genType": "Mirroring",
-        // It only permits a cache, which every pool has switched off. Terraform switches it on if it is not.
+        // This only permits a read cache, which every pool has disabled. Terraform tries to enable it if it is false.
         "rfcacheEnabled": true,
         "rfcachePageSizeKb": null,
         "rfcacheMaxIoSizeKb": null,

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{cluster::Reading, login::Viewer};
 
-/// The forms of a place; nothing for a viewer who may do nothing there. `object` is what the page is about, and `typed` what
-/// is set already. `snapshots` are those of a volume.
+/// Renders the forms at `place` that the user's role allows. `object` is the page's subject, `typed` holds values to
+/// prefill, and `snapshots` are the volume's snapshots.
 pub(crate) fn forms(
     place: Place,
     object: &str,
@@ -50,7 +50,7 @@ fn form(action: &Action, object: &str, viewer: &Viewer, known: &Reading, typed: 
     }
 }
 
-/// In a list to choose from. Of more, a name is typed: each form would have them all, and nobody finds one among them.
+/// Maximum entries in a drop-down list; beyond it a text field is shown.
 const MOST_CHOICES: usize = 200;
 
 fn one_of<'a>(field: &Field, names: impl Iterator<Item = &'a str>) -> Markup {

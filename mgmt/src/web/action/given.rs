@@ -1,4 +1,4 @@
-//! The values that came with an action, from a form or as JSON, and what may be wrong with them.
+//! An action's parameters, from a form or JSON, and their validation.
 
 use std::collections::BTreeMap;
 
@@ -7,28 +7,28 @@ use serde_json::Value;
 
 use crate::notify::TestError;
 
-/// Of one value. Names are shorter; a webhook's address may be long.
+/// Maximum length of one value; sized for webhook URLs.
 const MOST_BYTES: usize = 2_048;
 
 /// Why an action was not done.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
-    /// A value that cannot be.
+    /// A parameter is invalid.
     #[error("{0}")]
     Value(String),
     /// The viewer's role is too low.
     #[error("your role does not allow this; an administrator can give you another one")]
     Role,
-    /// The page was open for too long, or another site sent this.
+    /// The CSRF check failed: the page is stale, or another site sent the request.
     #[error("this did not come from a page of your session; open the page again and repeat it")]
     Forged,
-    /// What the cluster says.
+    /// The MDM call failed.
     #[error("{}", crate::cluster::explain(.0))]
     Cluster(#[from] MdmError),
-    /// Something else has to be done first.
+    /// A precondition is not met.
     #[error("{0}")]
     NotYet(String),
-    /// Something that the console itself could not do.
+    /// The action failed in the console itself.
     #[error("{0}")]
     Failed(String),
 }
@@ -42,7 +42,7 @@ impl From<TestError> for Refusal {
     }
 }
 
-/// By the names of the fields.
+/// An action's parameters, by field name.
 #[derive(Debug, Default)]
 pub(crate) struct Given(BTreeMap<String, String>);
 
@@ -53,7 +53,7 @@ impl From<Vec<(String, String)>> for Given {
 }
 
 impl Given {
-    /// From a JSON object of texts, numbers and truths.
+    /// Parses a JSON object of strings, numbers and booleans.
     pub(crate) fn from_json(value: Value) -> Result<Self, Refusal> {
         let Value::Object(object) = value else {
             return Err(Refusal::Value("the body is no JSON object".to_owned()));
@@ -122,7 +122,7 @@ impl Given {
         text.parse().map_err(|_| Refusal::Value(format!("`{name}` is “{text}”, and not a number that can be")))
     }
 
-    /// One of two words.
+    /// Parses a two-way choice; returns `true` for the word `yes`.
     pub(crate) fn is(&self, name: &str, yes: &str, no: &str) -> Result<bool, Refusal> {
         match self.text(name)? {
             text if text == yes => Ok(true),

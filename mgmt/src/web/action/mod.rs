@@ -1,5 +1,5 @@
-//! What can be done in the console. Each action stands once in a table, from which come its form, its place in the HTTP API and
-//! its entry in the OpenAPI document; [`run`] does it, as the viewer.
+//! The console's actions. One table defines each action's form, HTTP API route and OpenAPI entry; [`run`] executes an
+//! action as the logged-in user.
 
 mod form;
 mod given;

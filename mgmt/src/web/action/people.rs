@@ -1,4 +1,4 @@
-//! What administrators do with people and with keys for programs.
+//! Actions on users and API keys.
 
 use pflex_proto::pb::{
     ChangeUserRequest, CreateKeyRequest, CreateUserRequest, DeleteKeyRequest, DeleteUserRequest, UserRole,
@@ -8,10 +8,9 @@ use pflex_proto::pb::{
 use super::{Given, Refusal, table::PeopleVerb as Verb};
 use crate::{cluster::change, login::Viewer};
 
-/// A day of a key's life.
 const DAY_MS: u64 = 86_400_000;
 
-/// Does it.
+/// Executes a user or API key action and returns the confirmation text.
 pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
     let (caller, name) = (&viewer.caller, given.text("name")?);
     let change = ChangeUserRequest { name: name.clone(), ..Default::default() };
@@ -56,7 +55,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
     }
 }
 
-/// As it was typed, blanks at its ends included.
+/// Returns the required password without trimming whitespace.
 fn password(given: &Given) -> Result<String, Refusal> {
     given.text("password")?;
     Ok(given.raw("password").to_owned())

@@ -1,4 +1,4 @@
-//! Does an action, by a call that the viewer makes: what the cluster refuses to the viewer, the console cannot do either.
+//! Executes actions with the user's own token, so that the console cannot exceed the user's permissions.
 
 use pflex_common::input::{NewSize, VolumeSize};
 use pflex_proto::pb::{
@@ -18,7 +18,7 @@ use crate::{
     web::App,
 };
 
-/// What was done, in a sentence.
+/// Executes an action and returns the confirmation text.
 pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
     let caller = &viewer.caller;
     match action.verb {
@@ -113,7 +113,7 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
             Ok(format!("MDM {} leads now.", reply.leader))
         }
         Verb::Acknowledge => {
-            // That the cluster is silent is an alert, too, and somebody looks after it.
+            // Skip the role check while the cluster is unresponsive: that alert must be acknowledgeable too.
             if app.monitor.view().silent.is_none() {
                 still_may(action, viewer).await?;
             }
@@ -133,7 +133,8 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
     }
 }
 
-/// What the console does by itself is refused to whom the cluster refuses it now: the role of a page is that of its login.
+/// Rechecks the user's role with the cluster before a console-local action, because the session's role dates from
+/// login.
 async fn still_may(action: &Action, viewer: &Viewer) -> Result<(), Refusal> {
     let me = ask!(viewer.caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
     if me.role() >= action.role { Ok(()) } else { Err(Refusal::Role) }
@@ -157,7 +158,7 @@ fn sentence(note: Option<String>) -> String {
     note.map(|note| format!(" {note}.")).unwrap_or_default()
 }
 
-/// What was taken away and may still be used somewhere.
+/// Describes a revocation that some servers have not confirmed; empty if there is none.
 fn pending(reply: &MappingReply) -> String {
     if reply.pending_until_log_ms <= reply.log_time_ms {
         return String::new();

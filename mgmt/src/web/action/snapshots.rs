@@ -10,7 +10,7 @@ use pflex_proto::pb::{
 use super::{Given, Refusal, table::SnapshotVerb as Verb};
 use crate::{cluster::change, login::Viewer};
 
-/// Longer than the MDM tries to take a snapshot, so that the viewer hears why it failed.
+/// Longer than the MDM's own snapshot timeout, so that the user sees the MDM's error.
 const PATIENCE: Duration = Duration::from_secs(50);
 
 pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Result<String, Refusal> {

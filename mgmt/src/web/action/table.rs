@@ -4,7 +4,7 @@ use pflex_proto::pb::UserRole::{self, Admin, Operator};
 
 use crate::web::lists::List;
 
-/// What is done.
+/// Identifies an action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verb {
     CreateVolume,
@@ -53,7 +53,7 @@ pub(crate) enum ScheduleVerb {
     Delete,
 }
 
-/// Who is told of alerts.
+/// Actions on notification channels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TellingVerb {
     SetWebhook,
@@ -62,7 +62,7 @@ pub(crate) enum TellingVerb {
     TestEmail,
 }
 
-/// What is done with people and keys.
+/// Actions on users and API keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PeopleVerb {
     CreateUser,
@@ -75,37 +75,37 @@ pub(crate) enum PeopleVerb {
     DeleteKey,
 }
 
-/// Where its form stands.
+/// Where an action's form is shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     /// Above the list.
     List(List),
-    /// On the page of one of them, which the first field names.
+    /// On the page of one object, which the first field names.
     Object(List),
     /// Beside each open alert.
     Alert,
 }
 
-/// What a field takes.
+/// The input type of a field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// What the page is about.
+    /// The name of the page's object.
     Object,
-    /// The same name again, typed, so that nothing is lost by a slip.
+    /// The object's name, retyped to confirm a destructive action.
     Again,
     Text,
     /// Text that may be left out.
     Optional,
     /// Not shown, and not kept by the browser.
     Password,
-    /// The same, and may be left out.
+    /// An optional password.
     Secret,
     /// `10GiB`.
     Size,
     Number,
     Pool,
     Client,
-    /// One of the volume that the page is about. Without any, the form is left out.
+    /// A snapshot of the page's volume. The form is omitted if there is none.
     Snapshot,
     /// Value and label.
     Choice(&'static [(&'static str, &'static str)]),
@@ -117,7 +117,7 @@ pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) label: &'static str,
     pub(crate) kind: Kind,
-    /// Absent or empty, it leaves things as they are.
+    /// If set, an absent or empty value leaves the setting unchanged.
     pub(crate) is_optional: bool,
 }
 
@@ -129,14 +129,14 @@ const fn optional(name: &'static str, label: &'static str, kind: Kind) -> Field 
     Field { name, label, kind, is_optional: true }
 }
 
-/// See the module.
+/// An action's route, description, required role and fields.
 #[derive(Debug)]
 pub(crate) struct Action {
     pub(crate) verb: Verb,
     /// Under `/do/` for forms and `/api/v1/` for programs.
     pub(crate) path: &'static str,
     pub(crate) title: &'static str,
-    /// What happens then.
+    /// Describes the action's effect to the user.
     pub(crate) what: &'static str,
     pub(crate) role: UserRole,
     pub(crate) place: Place,
@@ -185,7 +185,7 @@ const MOVES: Kind = Kind::Choice(&[("no", "its copies stay"), ("yes", "its copie
 
 macro_rules! actions {
     ($($verb:ident $(($which:expr))? $path:literal $role:ident $place:expr, $title:literal, $what:literal, [$($field:expr),*];)*) => {
-        /// All of them, in the order in which pages show them.
+        /// All actions, in display order.
         pub(crate) const ACTIONS: &[Action] = &[$(Action {
             verb: Verb::$verb $(($which))?, path: $path, title: $title, what: $what, role: $role, place: $place, fields: &[$($field),*],
         }),*];

@@ -1,4 +1,4 @@
-//! Who is told of alerts: a matter of this console, which asks the cluster for nothing here.
+//! Actions on notification channels. These settings are local to the console.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::{
     web::App,
 };
 
-/// Does it.
+/// Executes a notification action and returns the confirmation text.
 pub(super) async fn perform(verb: Verb, app: &App, given: &Given) -> Result<String, Refusal> {
     let notifier = &app.notifier;
     match verb {
@@ -35,10 +35,10 @@ pub(super) async fn perform(verb: Verb, app: &App, given: &Given) -> Result<Stri
     }
 }
 
-/// What is set already, by the path of an action and the name of a field.
+/// Values to prefill, by action path and field name.
 pub(crate) type Typed = BTreeMap<(&'static str, &'static str), String>;
 
-/// For forms that change a part of it; without the password.
+/// Returns the current notification settings for prefilling forms, without the password.
 pub(crate) async fn typed(notifier: &Notifier) -> Typed {
     let mail = notifier.mail().await;
     let mail = mail.iter().flat_map(Mail::typed).map(|(field, value)| (("alerts/email", field), value));
@@ -67,10 +67,10 @@ fn completed(given: &Given, set: Option<&Mail>) -> Given {
     pairs.into()
 }
 
-/// None if nothing is given. `set` is what was set before.
+/// Parses the e-mail form; returns `None` if it is empty. `set` holds the current settings.
 fn mail(given: &Given, set: Option<&Mail>) -> Result<Option<Mail>, Refusal> {
     if given.raw("server").trim().is_empty() {
-        // Half a form is a slip, and must not end all mail.
+        // A partly filled form is a mistake and must not disable e-mail.
         let other = ["from", "to", "user", "password"].into_iter().find(|name| !given.raw(name).trim().is_empty());
         return other.map_or(Ok(None), |other| {
             let why = format!("`server` is missing, and `{other}` is given; leave all fields empty to mail nothing");
