@@ -1,4 +1,4 @@
-//! The command line's conversation with the MDM: one client, the time a command may take, errors as [`Failure`]s.
+//! The command line's MDM client: authentication, timeouts, and errors as [`Failure`]s.
 
 use std::{
     sync::Arc,
@@ -25,22 +25,23 @@ use crate::{
     units::format_duration,
 };
 
-/// How long a command waits by default. Longer than an election and a lost attempt together, shorter than patience.
+/// Default command timeout: longer than a Raft election plus one lost attempt, yet tolerable interactively.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
-/// For one member when any will do: a dead one must not hold up the answer of the next.
+/// Timeout for each MDM in a stale read, so that a dead one does not delay the next.
 const ONE_MEMBER: Duration = Duration::from_millis(1_500);
 
-/// For one attempt of a dry run, in which the leader copies its state and may wait for storage servers.
+/// Timeout of one attempt of a dry run, in which the leader copies its state and may wait for storage servers.
 const DRY_RUN_ATTEMPT: Duration = Duration::from_secs(10);
 
-/// Most bytes of an answer: what the length of a gRPC message can say. Lists come whole, and the limits of a cluster (half a million
-/// volumes, thousands of pools with thousands of groups each) bound them; the usual 4 MiB end at 55,000 volumes.
+/// Maximum response size: the limit of gRPC's length field. Lists are not paginated and are bounded by the cluster's
+/// limits (half a million volumes, thousands of pools with thousands of PGs each); the default of 4 MiB holds only
+/// 55,000 volumes.
 pub(crate) const MOST_ANSWER_BYTES: usize = u32::MAX as usize;
 
-/// Characters of a caller's name: a user and a host, with room.
+/// Maximum characters in a caller's `user@host` name.
 const MAX_CALLER: usize = 128;
 
-/// A read may say that a stale answer will do.
+/// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Freshness {
     /// Linearizable, from the leader.
@@ -55,7 +56,7 @@ impl Freshness {
     }
 }
 
-/// Who is at the keyboard, for the audit: until people log in, what their host says of them.
+/// Returns `user@host`, which names the caller in the audit log when there is no login.
 fn caller() -> String {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let user = variable("USER").or_else(|| variable("LOGNAME")).unwrap_or_else(|| "somebody".to_owned());
@@ -64,7 +65,7 @@ fn caller() -> String {
     name.chars().filter(|c| !c.is_control()).take(MAX_CALLER).collect()
 }
 
-/// What every noun gets.
+/// The MDM connection, timeout and credentials that every subcommand uses.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
     mdm: MdmClient,
@@ -87,7 +88,7 @@ impl Session {
         Self { mdm: MdmClient::new(caller(), members), timeout, trace, login: Arc::default(), is_dry_run: false }
     }
 
-    /// With all members that are known.
+    /// Creates a session for `members`, pinned to their cluster id if they have one.
     pub(crate) fn with(members: Members, timeout: Duration, trace: Trace) -> Self {
         let session = Self::new(members.mdm, timeout, trace);
         if let Some(cluster) = members.cluster {
@@ -105,7 +106,7 @@ impl Session {
         self.timeout
     }
 
-    /// The same conversation with another limit.
+    /// Returns the same session with another timeout.
     #[must_use]
     pub(crate) fn within(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
@@ -122,7 +123,7 @@ impl Session {
         Uri::from_static(if self.is_dry_run { dry_run::PREFIX } else { "/" })
     }
 
-    /// Says who calls, if this user has a key or is logged in to this cluster.
+    /// Attaches the user's API key or login token for this cluster, if any.
     ///
     /// Runs before every call: an import or a `--watch` outlives its access token, and any other command may replace that.
     async fn log_in(&self) -> Result<(), Failure> {
@@ -139,12 +140,12 @@ impl Session {
         Ok(())
     }
 
-    /// The client itself, for logging in and out.
+    /// Returns the underlying client, for logging in and out.
     pub(crate) const fn mdm(&self) -> &MdmClient {
         &self.mdm
     }
 
-    /// A call that changes nothing. `what` names it in an error: "list volumes".
+    /// Sends a read-only call. `what` names it in an error: "list volumes".
     pub(crate) async fn read<T, F, Fut>(&self, what: &str, freshness: Freshness, call: F) -> Result<T, Failure>
     where
         T: Send,
@@ -160,7 +161,7 @@ impl Session {
         }
     }
 
-    /// A call that changes something, exactly once.
+    /// Sends a mutating call, which is executed exactly once.
     pub(crate) async fn write<T, F, Fut>(&self, what: &str, call: F) -> Result<T, Failure>
     where
         T: Send,
@@ -211,7 +212,7 @@ impl Session {
         if self.is_dry_run { Patience { attempt: DRY_RUN_ATTEMPT, ..usual } } else { usual }
     }
 
-    /// `assurance` is what can be said of the cluster if nobody executed the request.
+    /// Converts an MDM error. `assurance` is appended when the request was certainly not executed.
     fn failure(&self, what: &str, assurance: &str, error: MdmError) -> Failure {
         if error.certificate_problem().is_some() {
             return Failure::new(Exit::Unreachable, format!("{what}: {error}{assurance}")).cause(error);
@@ -227,7 +228,8 @@ impl Session {
             }
             MdmError::Refused(status) => {
                 if status::reason(&status) == Some(Reason::WrongCluster) {
-                    // Addresses have changed hands; the next command knows what its context says.
+                    // An address belongs to another cluster: drop the cached members, so that the next command uses
+                    // only its context.
                     members::forget(&self.mdm.members());
                 }
                 Failure::status(what, *status)
@@ -239,7 +241,7 @@ impl Session {
             .remedy("a majority of the MDMs must run; `pflex cluster status --stale` shows what one of them knows")
             .cause(error),
             MdmError::Unknown { ref last, .. } => {
-                // A member that answered "no quorum" is another matter than one that did not answer at all.
+                // Distinguish a timeout from an MDM that answered "no quorum".
                 let silent = matches!(last.code(), Code::DeadlineExceeded | Code::Cancelled);
                 let exit = if silent { Exit::TimedOut } else { Exit::Unreachable };
                 Failure::new(exit, format!("{what}: no answer within {waited}; it may have happened or not"))
@@ -315,7 +317,7 @@ mod tests {
         assert_eq!(exit(MdmError::Refused(Box::new(status(Reason::InUse, "mapped")))), Exit::Conflict);
     }
 
-    /// An MDM that answers each request to its administration with as many volumes as there can be.
+    /// A mock MDM that answers every admin request with the maximum number of volumes.
     #[derive(Clone)]
     struct Full(&'static [u8]);
 

@@ -1,6 +1,5 @@
-//! "Are you sure?" for what cannot be undone: the name must be typed. Scripts say `--yes`; without a terminal and
-//! without `--yes` nothing is destroyed, because nobody is there to be asked. `--dry-run` ends as the command would
-//! with `--yes`.
+//! Confirmation of irreversible operations: the user must type the object's name. Scripts pass `--yes`; without a
+//! terminal and without `--yes` the command fails. `--dry-run` exits as the command would with `--yes`.
 
 use std::io::{self, BufRead, IsTerminal as _, Write as _};
 
@@ -23,8 +22,8 @@ pub(crate) struct ConfirmArgs {
     pub(crate) dry_run: bool,
 }
 
-/// Asks, and then makes a change of the cluster; none after a dry run that has passed. `deed` says what cannot be undone
-/// ("remove volume demo and its data"), and `name` is to be typed.
+/// Asks for confirmation, then runs `change`. Returns `None` after a successful dry run. `deed` describes the operation
+/// ("remove volume demo and its data"), and `name` must be typed.
 pub(crate) async fn confirmed<T>(
     session: &Session,
     args: ConfirmArgs,
@@ -76,7 +75,7 @@ pub(crate) fn confirm_to(args: ConfirmArgs, deed: &str, name: &str) -> Result<bo
     answered(name, &mut io::stdin().lock())
 }
 
-/// A question to a person at a terminal, where anything but yes is no.
+/// Asks a yes/no question at the terminal; the default is no.
 pub(crate) fn ask_whether(question: &str) -> Result<bool, Failure> {
     eprint!("{} [y/N] ", escape::lines(question));
     io::stderr().flush().map_err(|error| Failure::io("ask", error))?;

@@ -1,8 +1,8 @@
-//! The command line's conversation with the console: where it is, as whom, and errors as [`Failure`]s.
+//! The command line's console client: discovery, authentication, and errors as [`Failure`]s.
 //!
-//! First that is there: `--console`, `PFLEX_CONSOLE`, the `console` of a context with the same MDMs, the console that `pflex up`
-//! started on this host. The variable is of the cluster that is spoken to by default: if the command line names one, it does not
-//! count, or the token of one cluster would go to the console of another.
+//! The address comes from the first of: `--console`, `PFLEX_CONSOLE`, the `console` of a context with the same MDMs,
+//! the console that `pflex up` started on this host. The variable applies only to the default cluster and is ignored if
+//! the command line names one, or one cluster's token could go to another's console.
 
 use std::env;
 
@@ -21,14 +21,14 @@ use crate::{
 
 const VARIABLE: &str = "PFLEX_CONSOLE";
 
-/// The console of the cluster that a session is with.
+/// A client for the console of a session's cluster.
 pub(crate) struct Console {
     client: ConsoleClient,
     session: Session,
 }
 
 impl Console {
-    /// Finds it; `flag` is the value of `--console`. Nothing is asked of it yet.
+    /// Resolves the console's address without connecting; `flag` is the value of `--console`.
     pub(crate) fn of(session: Session, flag: Option<String>, target: &Target) -> Result<Self, Failure> {
         let names_cluster = target.mdm.is_some() || target.context.is_some();
         let address = match said(flag, names_cluster, || env::var(VARIABLE).ok()) {
@@ -40,12 +40,12 @@ impl Console {
         Ok(Self { client, session })
     }
 
-    /// Reads something. `what` names it in an error: "list alerts".
+    /// Sends a GET request. `what` names it in an error: "list alerts".
     pub(crate) async fn get(&self, what: &str, path: &str) -> Result<Value, Failure> {
         self.call(what, async |token| self.client.get(token, path).await).await
     }
 
-    /// Does something.
+    /// Sends a POST request.
     pub(crate) async fn post(&self, what: &str, path: &str, values: &Value) -> Result<Value, Failure> {
         self.call(what, async |token| self.client.post(token, path, values).await).await
     }
@@ -56,7 +56,8 @@ impl Console {
         call: impl AsyncFn(&Bearer) -> Result<Value, CallError>,
     ) -> Result<Value, Failure> {
         let answer = match call(&logins::for_console(&self.session).await?).await {
-            // What was kept for the console may be of a cluster that is no more. A refused call has done nothing.
+            // The cached login may be from a cluster that was replaced. A rejected call had no effect, so retrying is
+            // safe.
             Err(CallError::Refused { status: 401, .. }) => {
                 logins::forget_for_console(&self.session.mdm().members())?;
                 call(&logins::for_console(&self.session).await?).await
@@ -80,7 +81,7 @@ fn address_of(mdm: &[Endpoint]) -> Result<String, Failure> {
     })
 }
 
-/// As for the answers of an MDM: what a script reads is the exit status.
+/// Maps a console error to the same exit statuses as MDM errors.
 fn failure(what: &str, error: CallError) -> Failure {
     let (exit, remedy) = match &error {
         CallError::Address(_) => (Exit::Usage, None),

@@ -1,5 +1,5 @@
-//! Which cluster a command speaks to. First that is there: `--mdm`, `--context`, `PFLEX_MDM`, `PFLEX_CONTEXT`, the
-//! current context of the context file. A flag beats every variable, and a variable beats the file.
+//! Selects the cluster that a command addresses. In order of precedence: `--mdm`, `--context`, `PFLEX_MDM`,
+//! `PFLEX_CONTEXT`, the current context of the context file.
 //!
 //! ```toml
 //! current = "local"
@@ -10,8 +10,8 @@
 //! The file is `$XDG_CONFIG_HOME/pflex/config.toml`, by default under `~/.config`. `pflex up` has a context in it for each
 //! cluster on this host: `local` for the one in the default directory, and the path of its directory for any other.
 //!
-//! Where a cluster's console is, a context says only if somebody writes it there (`console = "https://pflex.example"`): the
-//! console of `up` is found without, and builds that know no such key go on reading the file.
+//! A context has a `console` key (`console = "https://pflex.example"`) only if the user adds it: the console of `up` is
+//! found without it, and older builds that do not know the key can still read the file.
 
 use std::{
     collections::BTreeMap,
@@ -45,14 +45,14 @@ pub(crate) struct ContextFile {
 #[serde(deny_unknown_fields)]
 struct Context {
     mdm: Vec<Endpoint>,
-    /// A directory with the certificate of the cluster's authority: other hosts are then spoken to by TLS only.
+    /// A directory with the cluster's CA certificate. If set, connections to other hosts require TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tls: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     console: Option<String>,
 }
 
-/// What the command line and the environment say.
+/// The values of `--mdm` and `--context`.
 #[derive(Default, Debug)]
 pub(crate) struct Wishes {
     pub(crate) mdm: Option<String>,
@@ -85,8 +85,8 @@ pub(crate) fn resolve(
     }
 }
 
-/// Where the certificate of the cluster's authority is: a context says it, the one that decides which cluster it is, or any that has
-/// one of the MDMs that are named otherwise.
+/// Returns the CA certificate directory of the selected context or, if MDMs are given explicitly, of any context that
+/// lists one of them.
 pub(crate) fn tls(
     flags: &Wishes,
     variable: impl Fn(&str) -> Option<String>,
@@ -101,8 +101,8 @@ pub(crate) fn tls(
     file.contexts.get(&name)?.tls.clone()
 }
 
-/// The current context and the others, if it is the file that decides and there are others: for somebody who wonders which
-/// cluster a command spoke to.
+/// Returns a hint naming the current context and its alternatives, if the context file selected the cluster and has
+/// other clusters too.
 pub(crate) fn chosen(
     flags: &Wishes,
     variable: impl Fn(&str) -> Option<String>,
@@ -119,7 +119,7 @@ pub(crate) fn chosen(
         .then(|| format!("the current context is {current}; --context takes also {}", others.join(", ")))
 }
 
-/// `HOST:PORT,HOST:PORT,...`; `source` is where it was written.
+/// Parses `HOST:PORT,HOST:PORT,...`; `source` names its origin in errors.
 pub(crate) fn parse_members(list: &str, source: &str) -> Result<Vec<Endpoint>, Failure> {
     let parts = list.split(',').map(str::trim).filter(|part| !part.is_empty());
     let members: Result<Vec<Endpoint>, _> = parts.map(str::parse).collect();
@@ -164,11 +164,11 @@ impl ContextFile {
         toml::from_str(&text).map_err(|error| damaged(error.message().to_owned()))
     }
 
-    /// Edits the file, one command at a time: each `up` on this host has a context in it.
+    /// Edits the file under a lock, because several `up` commands on this host may write to it.
     pub(crate) fn change<T>(path: &Path, edit: impl FnOnce(&mut Self) -> T) -> Result<T, Failure> {
         let parent = path.parent().unwrap_or(Path::new("."));
         durable::create_dir(parent).map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))?;
-        // A file system without locks is no reason to go without a context.
+        // Continue unlocked on a file system without locks.
         let lock = File::open(parent).and_then(|dir| dir.lock().map(|()| dir));
         let mut file = Self::load(path)?;
         let before = file.clone();
@@ -180,7 +180,7 @@ impl ContextFile {
         Ok(result)
     }
 
-    /// Writes the file whole.
+    /// Replaces the file atomically.
     fn save(&self, path: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self).expect("the types of this file are those of TOML");
         durable::replace(path, text.as_bytes())
@@ -193,7 +193,7 @@ impl ContextFile {
         self.contexts.insert(name.to_owned(), Context { mdm, tls, console });
     }
 
-    /// As [`ContextFile::set`], for a cluster with an authority of its own.
+    /// As [`ContextFile::set`], for a cluster with its own CA.
     pub(crate) fn set_secured(&mut self, name: &str, mdm: Vec<Endpoint>, tls: PathBuf) -> Option<String> {
         let before = self.set(name, mdm);
         if let Some(context) = self.contexts.get_mut(name) {
@@ -202,7 +202,8 @@ impl ContextFile {
         before
     }
 
-    /// Has those that know one of these MDMs trust the authority whose certificate is in `tls`, or none. There is one from then on.
+    /// Sets or clears the CA directory of every context that lists one of these MDMs. When setting it, creates a
+    /// context if none matches.
     pub(crate) fn trust(&mut self, mdm: &[Endpoint], tls: Option<&Path>) {
         let mut is_known = false;
         for context in self.contexts.values_mut().filter(|context| context.mdm.iter().any(|one| mdm.contains(one))) {
@@ -235,14 +236,14 @@ impl ContextFile {
         self.current.replace(name.to_owned()).filter(|before| before != name)
     }
 
-    /// Removes every context that `keep` does not want. If the current one goes, there is none: a command must not go to
-    /// another cluster by itself.
+    /// Removes every context for which `keep` is false. If the current one is removed, none is current: commands must
+    /// not silently switch to another cluster.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&str, &[Endpoint]) -> bool) {
         self.contexts.retain(|name, context| keep(name, &context.mdm));
         self.current = self.current.take().filter(|name| self.contexts.contains_key(name));
     }
 
-    /// The names of those that are wanted.
+    /// Returns the names of the contexts that match `wanted`.
     pub(crate) fn names(&self, wanted: impl Fn(&str, &[Endpoint]) -> bool) -> Vec<&str> {
         let wanted = self.contexts.iter().filter(|(name, context)| wanted(name, &context.mdm));
         wanted.map(|(name, _)| name.as_str()).collect()
@@ -375,7 +376,7 @@ mod tests {
         assert_eq!((tls(&file, "a:1").as_deref(), tls(&file, "c:1")), (Some(dir), None));
         file.trust(&members("b:1"), None);
         assert_eq!(tls(&file, "a:1"), None);
-        // One that nobody has named yet gets a name, and no other cluster's.
+        // A cluster without a context gets one, under a name that is not in use.
         file.insert("c", members("c:9"));
         file.trust(&members("c:1,d:1"), Some(dir));
         assert_eq!((tls(&file, "d:1").as_deref(), tls(&file, "c:9")), (Some(dir), None));

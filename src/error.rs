@@ -9,7 +9,7 @@ use pflex_credentials::CertificateError;
 use pflex_proto::status::{self, Reason};
 use tonic::{Code, Status};
 
-/// The exit statuses of the contract. Clap's own usage errors are `Usage` too.
+/// The documented exit statuses. Clap's own usage errors are `Usage` too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum Exit {
@@ -21,11 +21,11 @@ pub(crate) enum Exit {
     Usage = 2,
     /// An object that was named does not exist.
     NotFound = 3,
-    /// The state of things forbids it: a name is taken, something is in use, a disk is full.
+    /// The current state forbids the operation: a name is taken, an object is in use, a disk is full.
     Conflict = 4,
     /// Not authenticated, or not allowed.
     NotAllowed = 5,
-    /// No MDM answered, or none of them leads.
+    /// No MDM answered, or there is no leader.
     Unreachable = 6,
     /// The time given by `--timeout` is over; a change that was asked for may have happened.
     TimedOut = 7,
@@ -47,14 +47,14 @@ impl Failure {
         Self { exit, what: what.into(), remedy: None, cause: None }
     }
 
-    /// What the reader can do about it.
+    /// Sets the advice shown to the user.
     #[must_use]
     pub(crate) fn remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = Some(remedy.into());
         self
     }
 
-    /// One more thing to do or to know.
+    /// Appends further advice.
     #[must_use]
     pub(crate) fn also(mut self, remedy: Option<String>) -> Self {
         self.remedy = match (self.remedy, remedy) {
@@ -64,7 +64,7 @@ impl Failure {
         self
     }
 
-    /// What led to it; printed by `-v` only.
+    /// Sets the underlying error, which only `-v` prints.
     #[must_use]
     pub(crate) fn cause(mut self, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.cause = Some(cause.into());
@@ -86,7 +86,7 @@ impl Failure {
         failure.cause(error)
     }
 
-    /// An answer of the MDM. `what` names the action and the object: "create volume demo".
+    /// Converts an MDM's error status. `what` names the action and the object: "create volume demo".
     pub(crate) fn status(what: impl fmt::Display, status: Status) -> Self {
         let (exit, remedy) = match status::reason(&status) {
             Some(reason) => by_reason(reason),
@@ -95,7 +95,7 @@ impl Failure {
         let what = what.to_string();
         let why = if status.message().is_empty() { status.code().description() } else { status.message() };
         let mut failure = Self::new(exit, format!("{what}: {}", unrepeated(&what, why)));
-        // The MDM's own advice knows more than ours.
+        // Prefer the MDM's own, more specific advice.
         failure.remedy = remedy.filter(|_| !why.contains("; ")).map(ToOwned::to_owned);
         failure.cause(status)
     }
@@ -104,7 +104,7 @@ impl Failure {
         self.exit
     }
 
-    /// Whether the MDMs are of a build that did not know such a request yet.
+    /// Whether the request failed because the MDM's release does not implement it.
     pub(crate) fn is_of_an_unknown_method(&self) -> bool {
         let status = self.cause.as_ref().and_then(|cause| cause.downcast_ref::<Status>());
         status.is_some_and(|status| status.code() == Code::Unimplemented)
@@ -149,7 +149,7 @@ fn unrepeated<'a>(what: &str, why: &'a str) -> &'a str {
     }
 }
 
-/// What each reason of the MDM means to a script, and what a person can do about it.
+/// Returns the exit status and advice for an MDM error reason.
 fn by_reason(reason: Reason) -> (Exit, Option<&'static str>) {
     match reason {
         Reason::NotLeader | Reason::NoQuorum | Reason::Behind | Reason::Removed => {
@@ -183,7 +183,7 @@ fn by_reason(reason: Reason) -> (Exit, Option<&'static str>) {
     }
 }
 
-/// The same for a status that no server of ours made: the transport's own, or a proxy's.
+/// Returns the exit status and advice for a status without a pflex reason, as from the transport or a proxy.
 fn by_code(code: Code) -> (Exit, Option<&'static str>) {
     match code {
         Code::Ok => (Exit::Done, None),

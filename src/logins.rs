@@ -1,11 +1,11 @@
-//! Who this user is to which cluster: `PFLEX_TOKEN` if it is set, else the login that `pflex login` left in
-//! `~/.config/pflex/logins.toml`, which nobody else may read.
+//! The user's credentials for each cluster: `PFLEX_TOKEN` if set, else the login that `pflex login` saved in
+//! `~/.config/pflex/logins.toml`, which only its owner can read.
 //!
-//! A login belongs to a cluster by its MDMs: it is used when one of those that a command asks is among them. Its access token
-//! lasts for minutes and is renewed here, before a command that would find it expired.
+//! A login is matched to a cluster by any shared MDM address. Its access token lasts minutes and is renewed here before
+//! it expires.
 //!
-//! The MDMs know the user who runs them without a login, and the console knows nobody but by a token. What that user shows to the
-//! console is kept apart from the logins, so that no other command uses it.
+//! MDMs recognise the OS user who runs them without a login, but the console always needs a token. That user's console
+//! tokens are stored apart from the logins, so that no other command uses them.
 
 use std::{env, path::PathBuf};
 
@@ -28,7 +28,7 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// A token that ends sooner might end on the way.
+/// A token with less lifetime left is renewed, because it might expire in flight.
 const SOON_MS: u64 = 30_000;
 const VARIABLE: &str = "PFLEX_TOKEN";
 
@@ -36,22 +36,22 @@ const VARIABLE: &str = "PFLEX_TOKEN";
 struct File {
     #[serde(default)]
     logins: Vec<Login>,
-    /// For the console alone, see the module.
+    /// Logins used only for calls to the console.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     console: Vec<Login>,
 }
 
-/// What became of a login that a command wants to use.
+/// The outcome of renewing a login.
 enum Renewed {
-    /// Nothing: it is good for a while.
+    /// The token needs no renewal yet.
     Good,
     Newer(Login),
     Ended,
-    /// Nobody could say.
+    /// Renewal failed without showing whether the login is still valid.
     Unknown,
 }
 
-/// A login as it is kept.
+/// A stored login.
 #[derive(Serialize, Deserialize, Clone)]
 pub(crate) struct Login {
     pub(crate) user: String,
@@ -62,7 +62,7 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    /// Of an answer of these MDMs.
+    /// Builds a login from a reply of these MDMs.
     pub(crate) fn new(reply: &LoginReply, mdm: Vec<Endpoint>) -> Self {
         let LoginReply { user, access_token, access_ms, refresh_token, .. } = reply.clone();
         Self { user, mdm, access_token, access_until_ms: wall_ms().saturating_add(access_ms), refresh_token }
@@ -73,7 +73,7 @@ impl Login {
     }
 }
 
-/// What goes with each call to these MDMs.
+/// Returns the bearer token for these MDMs, renewed if needed; `None` without a key or login.
 pub(crate) async fn token(mdm: &MdmClient, patience: Patience) -> Result<Option<Bearer>, Failure> {
     if let Some(key) = env::var(VARIABLE).ok().filter(|key| !key.is_empty()) {
         let key = crate::text_file::secret(&key)?
@@ -90,13 +90,13 @@ pub(crate) async fn token(mdm: &MdmClient, patience: Patience) -> Result<Option<
             keep(newer)?;
             Ok(access)
         }
-        // Perhaps none is needed; if one is, the command's own refusal says how to log in.
+        // Continue without a token; if one is needed, the command's error says how to log in.
         Renewed::Ended => {
             forget(&members)?;
             eprintln!("the login of {} has ended", login.user);
             Ok(None)
         }
-        // Where it is unknown, the command itself will say what is wrong.
+        // If renewal failed, the command itself will report the cause.
         Renewed::Good | Renewed::Unknown => Ok(login.access_token.parse().ok()),
     }
 }
@@ -120,7 +120,8 @@ async fn renew(mdm: &MdmClient, patience: Patience, login: &Login) -> Renewed {
     }
 }
 
-/// What the console is shown: the key or login of this user, else one that the cluster opens for whoever runs it.
+/// Returns a token for the console: the user's key or login, else a login that the cluster grants to the OS user who
+/// runs it.
 pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
     let (mdm, patience) = (session.mdm(), session.patience());
     if let Some(token) = token(mdm, patience).await? {
@@ -147,7 +148,8 @@ pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
     parsed(&login)
 }
 
-/// Who runs the cluster is known to it on its host, and gets a code there, as `pflex up` does for the browser.
+/// Logs in with a one-time code, which the cluster issues to the OS user who runs it, as `pflex up` does for the
+/// browser.
 async fn open_for_console(session: &Session, members: Vec<Endpoint>) -> Result<Login, Failure> {
     let (what, fresh) = ("log in to the console", Freshness::Linearizable);
     let code = ask!(session, what, fresh, UsersClient.create_login_code(CreateLoginCodeRequest {}))?.code;
@@ -156,7 +158,7 @@ async fn open_for_console(session: &Session, members: Vec<Endpoint>) -> Result<L
     Ok(Login::new(&reply, members))
 }
 
-/// The console did not take it: the cluster may be another one at the same address.
+/// Drops a login that the console rejected: another cluster may have the same address.
 pub(crate) fn forget_for_console(mdm: &[Endpoint]) -> Result<(), Failure> {
     let mut file = load()?;
     file.console.retain(|login| !login.is_of(mdm));
@@ -173,7 +175,7 @@ pub(crate) fn find(mdm: &[Endpoint]) -> Result<Option<Login>, Failure> {
     Ok(load()?.logins.into_iter().find(|login| login.is_of(mdm)))
 }
 
-/// Keeps a login in the place of the one before.
+/// Stores a login, replacing the previous one for its cluster.
 pub(crate) fn keep(login: Login) -> Result<(), Failure> {
     let mut file = load()?;
     file.logins.retain(|other| !other.is_of(&login.mdm));
@@ -188,7 +190,7 @@ pub(crate) fn forget(mdm: &[Endpoint]) -> Result<(), Failure> {
     save(&file)
 }
 
-/// A new cluster is at these addresses, and would refuse the logins of the one before.
+/// Drops the login of a previous cluster at these addresses, which the new cluster would reject.
 pub(crate) fn forget_stale(mdm: &[Endpoint]) {
     // If the file is damaged or read-only, the next command that needs it says so.
     if find(mdm).is_ok_and(|login| login.is_some()) {

@@ -1,9 +1,9 @@
-//! The MDMs that a cluster had when it was last asked, beside those that its context names: `pflex cluster init` can write only the
-//! first one there, and others come and go. Commands that are told by a context which cluster they speak to try these, too, and then
-//! say which cluster they mean: an address may belong to another one by now.
+//! A cache of each cluster's last known MDMs: `pflex cluster init` writes only the first to the context, and membership
+//! changes. Commands that select a cluster by context try these too, and then send the cluster id, because an address
+//! may have been reused.
 //!
-//! Kept apart from the contexts, which people edit, in `~/.config/pflex/members.toml`. It is a help and no setting: whatever is wrong
-//! with it counts as nothing known.
+//! The cache is `~/.config/pflex/members.toml`, apart from the user-edited contexts. Any error in it counts as an empty
+//! cache.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::context;
 
-/// Clusters that are remembered, the last heard first.
+/// Maximum cached clusters; the least recently updated is dropped.
 const MOST: usize = 64;
 
 #[derive(Serialize, Deserialize, Default, PartialEq, Eq, Clone, Debug)]
@@ -28,11 +28,11 @@ struct Cluster {
     mdm: Vec<Endpoint>,
 }
 
-/// Whom a command asks.
+/// The MDMs that a command contacts.
 #[derive(PartialEq, Eq, Clone, Debug)]
 pub(crate) struct Members {
     pub(crate) mdm: Vec<Endpoint>,
-    /// Some are known by hearsay, and must be of this cluster.
+    /// The expected cluster id, set if some addresses come from the cache.
     pub(crate) cluster: Option<ClusterId>,
 }
 
@@ -69,17 +69,17 @@ fn load() -> Heard {
 fn save(heard: &Heard) {
     let text = toml::to_string(heard).expect("the types of this file are those of TOML");
     if let Some(path) = path().filter(|path| path.parent().is_some_and(std::path::Path::exists)) {
-        // Without it the next command knows what its context says.
+        // Best effort: without the cache, the next command uses only its context.
         let _ = durable::replace(&path, text.as_bytes());
     }
 }
 
-/// All members that are known of the cluster that these belong to.
+/// Extends `named` with the cached MDMs of the same cluster.
 pub(crate) fn complete(named: Vec<Endpoint>) -> Members {
     load().complete(named)
 }
 
-/// What a leader has said of its members.
+/// Caches the member list reported by a leader.
 pub(crate) fn remember(id: ClusterId, members: Vec<Endpoint>) {
     let mut heard = load();
     if members.is_empty() || heard.clusters.iter().any(|cluster| cluster.id == id && cluster.mdm == members) {
@@ -89,7 +89,7 @@ pub(crate) fn remember(id: ClusterId, members: Vec<Endpoint>) {
     save(&heard);
 }
 
-/// One of them is of another cluster than was heard.
+/// Drops cached clusters with any of these addresses, after a cluster id mismatch.
 pub(crate) fn forget(members: &[Endpoint]) {
     let mut heard = load();
     heard.forget(members);
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(heard.complete(members(&[3])), knows(&[3, 1, 2], Some(cluster(1))));
         assert_eq!(heard.complete(members(&[9])), knows(&[9], None));
         assert_eq!(heard.complete(members(&[8, 7])), knows(&[8, 7], None), "nothing by hearsay");
-        // One went, another came.
+        // One member was replaced.
         heard.hear(cluster(1), members(&[2, 3, 4]));
         assert_eq!(heard.complete(members(&[2])), knows(&[2, 3, 4], Some(cluster(1))));
         assert_eq!(heard.complete(members(&[1])), knows(&[1], None), "it is no member any more");

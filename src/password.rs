@@ -13,7 +13,7 @@ use crate::{
     text_file::decode,
 };
 
-/// A disk that is redirected by mistake is not read to its end.
+/// Bounds the read, in case a disk is redirected to stdin by mistake.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// How a password is given.
@@ -25,12 +25,12 @@ pub(crate) struct PasswordArgs {
 }
 
 impl PasswordArgs {
-    /// Somebody's password.
+    /// Reads the password of the user `of`.
     pub(crate) fn ask(self, of: &str) -> Result<String, Failure> {
         if self.password_stdin { line() } else { typed(&format!("Password of {of}: ")) }
     }
 
-    /// A new one, typed twice so that it is what its owner thinks it is.
+    /// Reads a new password; at a terminal it must be typed twice.
     pub(crate) fn ask_new(self, of: &str) -> Result<String, Failure> {
         if self.password_stdin {
             return line();

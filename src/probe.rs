@@ -1,8 +1,8 @@
-//! Asking a storage process itself, at its management port, whether it serves.
+//! Probes an SDS or SDC directly at its management port.
 //!
-//! The MDM's verdict is about the life of a process that it last heard of, and a death takes it up to 3 s to notice. The
-//! management port knows no such delay: nobody else can listen on it, and statistics are served only after the process has
-//! registered, so an answer proves that this very life is the one the MDM knows.
+//! The MDM's view describes the incarnation it last heard from, and it takes up to 3 s to notice a death. A probe has
+//! no such delay: only this process can hold the port, and it serves statistics only after registering, so a reply
+//! proves that the MDM knows this incarnation.
 
 use std::{io, time::Duration};
 
@@ -14,38 +14,38 @@ use pflex_proto::pb::{
 use tokio::net::TcpStream;
 use tonic::{Response, Status};
 
-/// What became of a question.
+/// The outcome of a probe.
 #[derive(Debug)]
 pub(crate) enum Answer<T> {
-    /// It serves, and says this.
+    /// The process serves; holds its statistics.
     Serves(T),
-    /// Its machine says that nobody listens there: the process is dead.
+    /// The connection was refused: the process is dead.
     Nobody,
-    /// It listens and does not answer in time: it starts, ends, is frozen or overloaded.
+    /// The port is open but gave no timely result: the process is starting, stopping, frozen or overloaded.
     Silent,
-    /// It cannot be reached from here, which proves nothing: management may be another network.
+    /// The host is unreachable from here, which proves nothing: management may be on another network.
     Unreachable,
 }
 
-/// A storage server.
+/// Probes a storage server.
 pub(crate) async fn server(endpoint: Endpoint, limit: Duration) -> Answer<SdsStats> {
     let channel = endpoint.channel();
     let call = async move { SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await };
     ask(&endpoint, limit, call).await
 }
 
-/// A storage client.
+/// Probes a storage client.
 pub(crate) async fn client(endpoint: Endpoint, limit: Duration) -> Answer<SdcStats> {
     let channel = endpoint.channel();
     let call = async move { SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await };
     ask(&endpoint, limit, call).await
 }
 
-/// For one process of a table. They are asked side by side.
+/// Timeout for each process of a table; they are probed concurrently.
 const TABLE_LIMIT: Duration = Duration::from_secs(2);
 
-/// What `who` (`sds sds1`) says by `probe`, for a table of all: one that does not answer is said on stderr, because the
-/// others are worth showing.
+/// Probes the component `who` (`sds sds1`) for a table. A failure is reported on stderr and returns `None`, so that the
+/// other rows are still shown.
 pub(crate) async fn for_table<T, A: Future<Output = Answer<T>>>(
     who: &str,
     addresses: Option<&Addresses>,
@@ -64,7 +64,8 @@ pub(crate) async fn for_table<T, A: Future<Output = Answer<T>>>(
     None
 }
 
-/// Connects once by itself: a refusal and a packet filter look alike in the error of a call.
+/// Makes a plain TCP connection before the call, because a gRPC error does not distinguish a refusal from a packet
+/// filter.
 async fn ask<T>(
     endpoint: &Endpoint,
     limit: Duration,

@@ -13,7 +13,8 @@ use crate::{
     members::{self, Members},
 };
 
-/// The directory with the certificate of the cluster's authority, `ca-cert.pem`: other hosts are then spoken to by TLS only.
+/// The variable that names the directory with the cluster's CA certificate, `ca-cert.pem`. If set, connections to other
+/// hosts require TLS.
 const TLS: &str = "PFLEX_TLS";
 
 /// The pair inside a noun.
@@ -38,7 +39,7 @@ pub(crate) struct TopTarget {
 }
 
 impl TopTarget {
-    /// What was said after the noun wins.
+    /// Merges both positions; flags after the noun win.
     pub(crate) fn under(self, inner: Target) -> Target {
         if inner.mdm.is_some() || inner.context.is_some() {
             return inner;
@@ -54,7 +55,7 @@ impl Target {
                 .map_err(|error| Failure::new(Exit::Usage, format!("{source}: {error}")).cause(error))?;
         }
         let named = context::resolve(&self.wishes(), variable, load)?;
-        // Who names MDMs means these and no others.
+        // An explicit MDM list is not extended from the member cache.
         let by_name =
             self.mdm.is_some() || (self.context.is_none() && variable("PFLEX_MDM").is_some_and(|it| !it.is_empty()));
         Ok(if by_name { Members { mdm: named, cluster: None } } else { members::complete(named) })

@@ -17,12 +17,12 @@ use crate::error::Failure;
 pub(crate) struct Trace(Context);
 
 impl Trace {
-    /// From random bits. It is always sampled: a person typed the command and will ask about this very one.
+    /// Creates a trace from random ids. Commands are always sampled, because users ask about individual ones.
     pub(crate) fn new(trace: u128, span: u64) -> Self {
         Self(Context::of(trace, span).chosen())
     }
 
-    /// A request that carries it.
+    /// Wraps a message in a request that carries the trace context.
     pub(crate) fn carry<T>(self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let value = MetadataValue::try_from(self.0.to_string()).expect("hexadecimal digits and dashes are ASCII");
@@ -30,7 +30,7 @@ impl Trace {
         request
     }
 
-    /// Runs the command, and sends what it was and how it ended if somebody wants to know.
+    /// Runs the command, and exports its span and outcome if a collector is configured.
     pub(crate) fn of<T>(
         self,
         commands: fn() -> clap::Command,
@@ -45,7 +45,8 @@ impl Trace {
     }
 }
 
-/// `pflex volume create`: without flags and names, so that all commands of a kind are called alike.
+/// Returns the span name, like `pflex volume create`: without flags and object names, so that like commands group
+/// together.
 fn name(mut command: &clap::Command, arguments: impl Iterator<Item = String>) -> String {
     let mut name = command.get_name().to_owned();
     for argument in arguments {
@@ -57,7 +58,7 @@ fn name(mut command: &clap::Command, arguments: impl Iterator<Item = String>) ->
     name
 }
 
-/// The trace id, as trace stores are asked for it.
+/// Displays the trace id, for searching a trace store.
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.trace().fmt(f)

@@ -1,5 +1,5 @@
-//! A daemon's last error: one line with all its causes, and the exit status that tells a caller such as `up` what kind of
-//! trouble it is.
+//! Converts a daemon's fatal error to one line with all its causes, and an exit status that classifies it for a caller
+//! such as `up`.
 
 use std::{error::Error, io};
 
@@ -14,7 +14,7 @@ use pflex_sds::{daemon::SdsError, store::OpenError as DeviceError};
 
 use crate::error::{Exit, Failure};
 
-/// In a log there is no `-v` to ask again with, so the line has the whole chain.
+/// Formats the whole cause chain, because a log reader cannot rerun with `-v`.
 pub(super) fn ended(who: &str, error: &(dyn Error + 'static)) -> Failure {
     let mut line = format!("{who}: {error}");
     let mut exit = Exit::Failed;
@@ -22,7 +22,7 @@ pub(super) fn ended(who: &str, error: &(dyn Error + 'static)) -> Failure {
     while let Some(cause) = next {
         exit = if exit == Exit::Failed { status_of(cause) } else { exit };
         let text = cause.to_string();
-        // A transparent error says what its cause says.
+        // A transparent error repeats its source's message.
         if !line.contains(&text) {
             line = format!("{line}: {text}");
         }
@@ -31,7 +31,7 @@ pub(super) fn ended(who: &str, error: &(dyn Error + 'static)) -> Failure {
     Failure::new(exit, line)
 }
 
-/// Errors that a person can act on; everything else just failed.
+/// Returns a specific exit status for errors that an operator can act on, else `Failed`.
 fn status_of(error: &(dyn Error + 'static)) -> Exit {
     if let Some(error) = error.downcast_ref::<io::Error>() {
         return match error.kind() {

@@ -1,8 +1,8 @@
-//! `pflex mdm|sds|sdc|mgmt --join TOKEN@HOST:PORT`: the first start of a process that comes to a cluster with nothing but a token.
+//! `pflex mdm|sds|sdc|mgmt --join TOKEN@HOST:PORT`: enrols a new daemon in a cluster with only a join token.
 //!
-//! It makes its key, shows the token to an MDM that the token's authority has signed for, and writes what it gets into its data
-//! directory: certificates, and a configuration as one would write it by hand. From then on it is a daemon as any other, with
-//! `--config` or with the same command line again: a token is not looked at once the configuration is there.
+//! The daemon generates its key, presents the token to an MDM certified by the CA that the token names, and writes its
+//! certificates and an ordinary configuration file to its data directory. Later starts use `--config` or the same
+//! command line: the token is ignored once the configuration exists.
 
 use std::{
     fmt, fs,
@@ -34,14 +34,14 @@ use crate::{
     units::parse_size,
 };
 
-/// An election and a slow line.
+/// Timeout of the join request; covers a Raft election and a slow link.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Where an MDM listens unless told otherwise.
+/// The default MDM ports.
 pub(crate) const MDM_API: u16 = 8_001;
 pub(crate) const MDM_RAFT: u16 = 8_002;
 
-/// A token, and where it can be shown.
+/// A join token and the MDMs to present it to.
 #[derive(Clone, Debug)]
 pub(crate) struct Invitation {
     token: JoinToken,
@@ -86,7 +86,8 @@ pub(crate) struct DeviceArgs {
     device_size: Option<u64>,
 }
 
-/// The arguments with which the daemon goes on: those it has, or those of the configuration that joining wrote.
+/// Joins the cluster if requested and not done yet. Returns the arguments to run with, which then name the generated
+/// configuration.
 pub(super) fn settle(
     part: Part,
     args: DaemonArgs,
@@ -97,7 +98,7 @@ pub(super) fn settle(
     let dir = std::path::absolute(dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))?;
     let path = dir.join(format!("{part}.toml"));
     if !path.exists() {
-        // Before the token is used up.
+        // Validate before the token is used up.
         if part == Part::Sds && devices.device.is_empty() {
             let why = "an sds joins with at least one disk to store on";
             return Err(Failure::new(Exit::Usage, why).remedy("give --device PATH"));
@@ -131,7 +132,7 @@ struct Joining<'a> {
 }
 
 impl Joining<'_> {
-    /// Shows the token. An interrupted run left its key, with which the same token is good again.
+    /// Sends the join request. A retry reuses the key of the interrupted run, for which the token remains valid.
     fn join(&self, address: Option<&str>) -> Result<(JoinReply, Certificates), Failure> {
         make_private(self.dir)?;
         let certificates = Certificates::in_data_dir(self.dir);
@@ -163,7 +164,7 @@ impl Joining<'_> {
         Ok((reply, certificates))
     }
 
-    /// The address from which this host reaches the cluster. Nothing is sent.
+    /// Returns the local address of a TCP connection to an MDM. No data is sent.
     fn own_address(&self) -> Result<String, Failure> {
         let look = |mdm: &Endpoint| {
             let socket = std::net::TcpStream::connect(mdm.to_string())?;
@@ -203,7 +204,7 @@ impl Joining<'_> {
                 }
                 table.insert("device".into(), Value::Array(devices.written()?));
             }
-            // It listens on the loopback until its configuration says otherwise.
+            // The console listens on loopback until configured otherwise.
             Part::Mgmt => {
                 table.insert("name".into(), text(&reply.name));
                 table.insert("mdm".into(), mdm);
@@ -228,7 +229,7 @@ impl DeviceArgs {
                 std::path::absolute(path).map_err(|error| Failure::io(format!("find {}", path.display()), error))?;
             let mut device = Table::new();
             device.insert("path".into(), text(path.display()));
-            // It was named for this, and one that holds anything is not formatted.
+            // Safe: the operator named this device, and one that holds any data is not formatted.
             device.insert("format_if_blank".into(), Value::Boolean(true));
             if let Some(size) = self.device_size {
                 device.insert("size_bytes".into(), Value::Integer(i64::try_from(size).unwrap_or(i64::MAX)));
@@ -239,7 +240,7 @@ impl DeviceArgs {
     }
 }
 
-/// The store that an MDM will make, so that who asks again asks for the same.
+/// Derives an MDM's store UUID from its key, so that a retried join requests the same one.
 fn store_of(key: &KeyPair) -> StoreUuid {
     let hash = Fingerprint::of(key.public_key_raw()).to_string();
     StoreUuid(Uuid::try_parse(&hash).expect("16 bytes in hexadecimal are a uuid"))
@@ -249,7 +250,7 @@ fn text(value: impl fmt::Display) -> Value {
     Value::String(value.to_string())
 }
 
-/// Nobody else of this host looks into it.
+/// Creates a directory that only its owner can access.
 pub(crate) fn make_private(dir: &Path) -> Result<(), Failure> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -263,7 +264,7 @@ fn refused(part: Part, error: &MdmError) -> Failure {
     match error {
         MdmError::Refused(status) => Failure::status(format!("join as {part}"), (**status).clone()),
         MdmError::NoLeader { .. } if error.certificate_problem().is_some() => Failure::new(Exit::Unreachable, what),
-        // Why nobody answered is worth more than that.
+        // The last error is more informative than "no leader".
         MdmError::NoLeader { last: Some(last), .. } => {
             Failure::new(Exit::Unreachable, format!("{what}: {}", last.message()))
         }

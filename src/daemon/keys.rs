@@ -1,4 +1,4 @@
-//! The keys that a component's configuration has, asked of its own type: nothing here has to know them. Pure.
+//! Lists a component's configuration keys by introspecting its `Deserialize` implementation. Pure.
 
 use serde::{
     Deserializer,
@@ -9,12 +9,12 @@ use serde::{
 /// The keys of `T` as they stand in a file; none if it is no struct.
 pub(super) fn of<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut keys: &'static [&'static str] = &[];
-    // It only says what it would read, and fails.
+    // Deserialisation always fails, after recording the field names.
     drop(T::deserialize(Asked(&mut keys)));
     keys
 }
 
-/// Notes the fields that it is asked for.
+/// A deserializer that only records the requested field names.
 struct Asked<'a>(&'a mut &'static [&'static str]);
 
 impl<'de> Deserializer<'de> for Asked<'_> {

@@ -123,8 +123,8 @@ pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
     serve(&settings, name, async |shutdown| pflex_mdm::daemon::run(config, shutdown).await)
 }
 
-/// Makes the empty store of a new MDM; once in its life (S18). One that an interrupted run made is as good: the daemon
-/// compares it with what the configuration names.
+/// Creates the empty store of a new MDM, once per member (S18). A store left by an interrupted run is accepted: the
+/// daemon checks it against the configuration.
 pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
     let config = MdmConfig::try_from(file)
         .map_err(|error| Failure::new(Exit::Usage, format!("configuration of {who}: {error}")))?;
@@ -141,7 +141,7 @@ pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
     let (config, name) = (sds_config(&settings)?, settings.parse::<pflex_sds::daemon::ConfigFile>()?.name);
     serve(&settings, name, async |shutdown| {
         let (ask, asked) = tokio::sync::mpsc::channel(1);
-        // Without the signal it serves all the same.
+        // If the SIGHUP handler cannot be installed, the server runs without reloading.
         if let Ok(mut hangups) = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
             tokio::spawn(async move { while hangups.recv().await.is_some() && ask.send(()).await.is_ok() {} });
         }
@@ -168,7 +168,7 @@ pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
     serve(&settings, config.name.clone(), async |shutdown| pflex_sdc::daemon::run(config, shutdown).await)
 }
 
-/// What comes before the daemon's own start. The pid file is held, and telemetry sent, from here to the end of the process.
+/// Common process setup. The returned guards hold the pid file and keep telemetry running until the process exits.
 fn start(args: &DaemonArgs, settings: &Settings) -> Result<(Telemetry, Option<PidFile>), Failure> {
     if args.detach {
         // Fails only for the leader of a process group, which then is no child of `up` and needs no new session.
@@ -183,7 +183,7 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(Telemetry, Option<Pi
         tls.assume(settings.kind).map_err(|error| settings.refuse(error))?;
     }
     data::choose(settings.data_plane);
-    // Dropped in this order: who asks for the pid file after its end finds no process that still sends.
+    // Drop order matters: telemetry stops before the pid file is released.
     Ok((telemetry, settings.pid_file.as_deref().map(PidFile::take).transpose()?))
 }
 
@@ -191,14 +191,14 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(Telemetry, Option<Pi
 /// `select`. Raised as far as the hard limit goes.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
-    // Not allowed to: then connections beyond the soft limit are refused, which the listeners log.
+    // If this fails, connections beyond the soft limit are refused, which the listeners log.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// What is still running when a daemon has ended gets this long.
+/// Grace period for tasks that are still running after the daemon has stopped.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
-/// Runs a daemon to its end. Signals are caught before it starts, so that none is lost on the way.
+/// Runs a daemon until it stops. Signal handlers are installed first, so that no signal is lost.
 fn serve<E: Error + Send + Sync + 'static>(
     settings: &Settings,
     name: String,
@@ -221,7 +221,7 @@ fn serve<E: Error + Send + Sync + 'static>(
         pflex_credentials::maintain(kind, name, settings.mdms(), settings.data_dir().as_deref(), settings.tls.as_ref());
         daemon(shutdown).await.map_err(|error| ended(kind, &error))
     });
-    // A thread that hangs in a disk must not keep the process.
+    // A thread stuck in disk IO must not keep the process from exiting.
     runtime.shutdown_timeout(LAST_WORDS);
     outcome
 }

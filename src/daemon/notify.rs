@@ -1,7 +1,7 @@
 //! Tells systemd that the daemon has started, is alive, and is stopping. Without `NOTIFY_SOCKET` nothing is sent.
 //!
-//! The watchdog is fed from the daemon's main runtime, so it fires when the process is frozen or that runtime is deadlocked. It does
-//! not depend on `/health`: a restart mends neither a failed disk nor a lost quorum.
+//! The watchdog is fed from the daemon's main runtime, so it fires when the process is frozen or that runtime is
+//! deadlocked. It does not depend on `/health`: a restart fixes neither a failed disk nor a lost quorum.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! The pid file of a daemon: who runs here, and proof that it still does.
+//! A daemon's pid file, which identifies the process and proves that it is alive.
 //!
-//! The daemon holds an exclusive lock on the file for as long as it lives; the kernel drops it with the process. So a pid
-//! in an unlocked file is history, whatever process has that number now, and two daemons never share a directory.
+//! The daemon holds an exclusive lock on the file, which the kernel releases on exit. So a pid in an unlocked file is
+//! stale even if the number was reused, and two daemons never share a directory.
 
 use std::{
     fs::{File, OpenOptions, TryLockError},
@@ -18,11 +18,11 @@ use rustix::{
 
 use crate::error::{Exit, Failure};
 
-/// Somebody who only looks whether the file is locked holds the lock for an instant; that is no daemon.
+/// How long to retry the lock: a liveness check by another process holds it briefly.
 const LOCK_PATIENCE: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
-/// Held by a daemon from start to end.
+/// A locked pid file, held for the daemon's lifetime.
 #[derive(Debug)]
 pub(crate) struct PidFile {
     file: File,
@@ -69,7 +69,7 @@ fn read_pid(file: &mut File) -> Option<i32> {
     text.trim().parse().ok().filter(|pid| *pid > 0)
 }
 
-/// A daemon that was running when looked at. Refers to that process and never to a later one with its number.
+/// A pidfd handle to a running daemon, which is immune to pid reuse.
 #[derive(Debug)]
 pub(crate) struct Running {
     pid: i32,
@@ -78,7 +78,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// The daemon behind a pid file; none if it does not run.
+    /// Returns the daemon that holds a pid file, or `None` if none is running.
     pub(crate) fn find(path: &Path) -> Result<Option<Self>, Failure> {
         let failed = |error| Failure::io(format!("pid file {}", path.display()), error);
         let mut file = match File::open(path) {
@@ -94,8 +94,7 @@ impl Running {
         let Some(process) = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else {
             return Ok(None);
         };
-        // The lock was held before and after the process was taken hold of, so this process is the holder and not one
-        // that got its number in between.
+        // The lock was held both before and after the pidfd was opened, so the pid was not reused in between.
         let same = is_locked(&file).map_err(failed)? && is_pflex(pid);
         Ok(same.then(|| Self { pid, process, path: path.to_owned() }))
     }
@@ -104,7 +103,7 @@ impl Running {
         self.pid
     }
 
-    /// Asks it to end, or ends it.
+    /// Sends a signal. A process that has already exited is not an error.
     pub(crate) fn signal(&self, signal: Signal) -> Result<(), Failure> {
         match pidfd_send_signal(&self.process, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -112,7 +111,7 @@ impl Running {
         }
     }
 
-    /// Waits until it has ended; returns whether it did in time.
+    /// Waits for the process to exit; returns `false` on timeout.
     pub(crate) fn wait(&self, limit: Duration) -> Result<bool, Failure> {
         let started = Instant::now();
         loop {
@@ -129,7 +128,7 @@ impl Running {
     }
 }
 
-/// Whether somebody else holds the lock. Asking takes a shared lock for an instant.
+/// Whether another process holds the lock. The check briefly takes a shared lock.
 fn is_locked(file: &File) -> io::Result<bool> {
     match file.try_lock_shared() {
         Ok(()) => file.unlock().map(|()| false),
@@ -138,7 +137,7 @@ fn is_locked(file: &File) -> io::Result<bool> {
     }
 }
 
-/// A last look before signals are sent: is it this program at all?
+/// Checks that the process is pflex, as a last safeguard before signalling it.
 fn is_pflex(pid: i32) -> bool {
     is_pflex_command(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()))
 }
@@ -180,7 +179,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
         assert!(Running::find(&path).unwrap().is_none(), "no file");
-        // This very process is alive, but does not hold the lock: the number in the file is history.
+        // This process is alive but does not hold the lock, so the pid in the file is stale.
         std::fs::write(&path, std::process::id().to_string()).unwrap();
         assert!(Running::find(&path).unwrap().is_none(), "an unlocked file");
     }

@@ -1,8 +1,8 @@
 //! A daemon's configuration as written: the file, then variables, then flags, each overriding the one before.
 //!
-//! Nothing here knows the keys of a component: overrides are laid over the file's table, and the component's own type
-//! then parses the result, so a wrong key is refused by its name wherever it came from. Two things are ours: `pid_file`,
-//! and the list of MDMs from `--mdm` or `PFLEX_MDM`.
+//! This module does not know the components' keys: overrides are merged into the file's table, which the component's
+//! own type then parses, so an unknown key is rejected by name wherever it came from. Only the keys common to all
+//! daemons, such as `pid_file`, and the MDM list from `--mdm` or `PFLEX_MDM` are handled here.
 
 use std::{
     collections::BTreeMap,
@@ -33,17 +33,17 @@ use crate::{
 /// The key that names the pid file.
 pub(crate) const PID_FILE: &str = "pid_file";
 
-/// Keys that every daemon has, and no component knows.
+/// Keys common to all daemons, which are handled here and not by the components.
 pub(super) const OF_ALL: [&str; 5] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE, TRUST_LOOPBACK];
 
-/// The resolved table.
+/// A daemon's configuration with all overrides applied.
 pub(crate) struct Settings {
     pub(super) kind: &'static str,
     pub(super) pid_file: Option<PathBuf>,
-    /// None: it speaks plain text.
+    /// The TLS settings; `None` means plain text.
     pub(super) tls: Option<Tls>,
     pub(super) data_plane: DataPlane,
-    /// Variables that look like settings and are none.
+    /// Environment variables with this daemon's prefix that match no setting.
     pub(super) ignored: Vec<String>,
     /// The daemon exits once it has read all this.
     pub(super) no_start: bool,
@@ -53,8 +53,8 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Reads the file of a component whose configuration is a `T`, and lays the overrides over it. `mdm` is the flag; a kind
-    /// without MDM list passes none.
+    /// Reads the file of a component whose configuration is a `T`, and applies the overrides. `mdm` is the value of
+    /// `--mdm`, for daemons that take it.
     pub(super) fn load<T: DeserializeOwned>(
         kind: &'static str,
         args: &DaemonArgs,
@@ -66,7 +66,7 @@ impl Settings {
         };
         let mut settings = Self::read_text(kind, path)?;
         settings.no_start = args.no_start;
-        // One that is not UTF-8 is none of ours.
+        // Variables that are not UTF-8 cannot be pflex settings.
         let variables =
             env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         settings.override_by(variables, keys::of::<T>(), &args.set)?;
@@ -81,7 +81,7 @@ impl Settings {
         settings.take_common_keys().map_err(|problem| failure(kind, path, &problem))
     }
 
-    /// Reads the file alone.
+    /// Reads the file without overrides.
     pub(crate) fn read(kind: &'static str, path: &Path) -> Result<Self, Failure> {
         Self::read_text(kind, path)?.take_common_keys().map_err(|problem| failure(kind, path, &problem))
     }
@@ -109,12 +109,12 @@ impl Settings {
         Ok(Self { source, ..settings })
     }
 
-    /// As the component's own type.
+    /// Deserialises the settings as the component's configuration type.
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         typed(&self.table, &self.source).map_err(|problems| failure(self.kind, &self.path, &problems[0]))
     }
 
-    /// Something in it is wrong.
+    /// Builds the failure for an invalid setting, with its line if known.
     pub(super) fn refuse(&self, why: impl fmt::Display) -> Failure {
         failure(self.kind, &self.path, &self.problem(why))
     }
@@ -133,12 +133,12 @@ impl Settings {
         Ok(self)
     }
 
-    /// Where the process keeps what is its own.
+    /// Returns the daemon's data directory.
     pub(crate) fn data_dir(&self) -> Option<PathBuf> {
         self.table.get("data_dir").and_then(Value::as_str).map(PathBuf::from)
     }
 
-    /// Where its certificates are.
+    /// Returns the daemon's certificate directory.
     pub(crate) fn tls_dir(&self) -> Option<&Path> {
         self.tls.as_ref().map(|tls| tls.dir.as_path())
     }
@@ -163,7 +163,7 @@ impl Settings {
         Some((key, value.as_str()?.parse().ok()?))
     }
 
-    /// Where the configuration says that MDMs answer.
+    /// Returns the MDM API addresses listed in the configuration.
     pub(crate) fn mdms(&self) -> Vec<Endpoint> {
         let join = self.table.get("join").and_then(|join| join.get("mdm"));
         let listed = self.table.get("mdm").or(join).and_then(Value::as_array);
@@ -221,7 +221,7 @@ impl Settings {
         self.lay_over(given.into_iter()).map_err(|why| self.refuse(why))
     }
 
-    /// Takes what one source says, over what was there: how it is written there, the key, the value.
+    /// Applies one source's overrides. Each item is the name as written, the key and the value.
     fn lay_over(&mut self, source: impl Iterator<Item = (String, String, Value)>) -> Result<(), String> {
         let mut spelled: BTreeMap<String, String> = BTreeMap::new();
         let home = env::var("HOME").ok().filter(|home| home.starts_with('/'));
@@ -239,7 +239,7 @@ impl Settings {
     }
 }
 
-/// Has a configuration name these certificates.
+/// Points a configuration at this certificate directory.
 pub(crate) fn name_certificates(configuration: &mut Table, certificates: &Certificates) {
     configuration.insert(TLS_CERTIFICATES.to_owned(), Value::String(certificates.dir().display().to_string()));
 }

@@ -1,5 +1,4 @@
-//! Keys of an MDM's configuration that had another spelling than those of the other daemons. They are read for ever: files of
-//! that time are on every host. Pure.
+//! Legacy spellings of MDM configuration keys. They stay supported, because deployed files use them. Pure.
 
 /// The older spelling, and the present one.
 const OLDER: [(&str, &str); 4] =

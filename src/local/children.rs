@@ -1,5 +1,4 @@
-//! The processes that this `up` started: started apart from its terminal, watched until the cluster is healthy, and then
-//! left to themselves.
+//! The daemons that this `up` started: detached from its terminal, and monitored only until the cluster is healthy.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -15,28 +14,29 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// A log that has grown beyond this is set aside at the next start, in place of the one set aside before.
+/// A log larger than this is rotated at the next start; one old log is kept.
 const LOG_LIMIT_BYTES: u64 = 64 << 20;
-/// A killed process is gone after this, unless its disk hangs.
+/// Time for a killed process to exit, unless it is stuck in disk IO.
 const DYING: Duration = Duration::from_millis(150);
-/// What is read of a log to find a daemon's last words.
+/// How much of a log's tail is searched for the daemon's last error.
 const LAST_WORDS_BYTES: u64 = 16 << 10;
-/// Variables that do not override configuration; all other `PFLEX_*` are kept from the daemons, whose files are the truth.
+/// The `PFLEX_*` variables that daemons inherit. All others are removed, so that they cannot override the configuration
+/// files.
 const PASSED_ON: [&str; 4] = ["PFLEX_LOG", "PFLEX_LOG_FORMAT", "PFLEX_METRICS_EVERY_VOLUME", "PFLEX_TRACE_SLOW_MS"];
 
 /// A process of this run.
 struct Started {
     process: Process,
     child: Child,
-    /// Where its part of the log begins.
+    /// The log offset at which this run's output begins.
     log_start: u64,
 }
 
-/// What became of it.
+/// The state of a started process.
 #[derive(PartialEq, Eq, Debug)]
 enum Now {
     Runs,
-    /// It ended, because this process had its pid file first.
+    /// The child exited because the process `pid` already held its pid file.
     Replaced {
         pid: i32,
     },
@@ -81,7 +81,7 @@ impl Children {
         if let Some(url) = otlp {
             command.env("OTEL_EXPORTER_OTLP_ENDPOINT", url);
         }
-        // A working directory that may be unmounted or removed is none for a daemon.
+        // A daemon must not keep a working directory that may be unmounted or removed.
         command.current_dir("/").stdin(Stdio::null());
         command.stdout(log.try_clone().map_err(failed)?).stderr(log);
         let child = command.spawn().map_err(failed)?;
@@ -89,8 +89,8 @@ impl Children {
         Ok(())
     }
 
-    /// Fails if one of them has ended, with its own last words and exit status. One that ended because somebody else
-    /// started the same daemon a moment earlier is no failure: that one runs, and is waited for in its place.
+    /// Fails with a child's last error and exit status if it has exited. A child that lost a race to another instance
+    /// of the same daemon is not a failure: `up` waits for that instance instead.
     pub(super) fn check(&mut self, layout: &Layout) -> Result<(), Failure> {
         let mut failure = None;
         self.0.retain_mut(|started| match started.look(layout) {
@@ -107,7 +107,7 @@ impl Children {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Those that ended since the last call, with how; for `--foreground`.
+    /// Returns a message for each child that exited since the last call; for `--foreground`.
     pub(super) fn take_ended(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
         self.0.retain_mut(|started| match started.child.try_wait() {
@@ -120,11 +120,11 @@ impl Children {
         ended
     }
 
-    /// One was stopped on purpose.
+    /// Kills and stops tracking a child that is being stopped on purpose.
     pub(super) fn forget(&mut self, process: Process) {
         self.0.retain_mut(|started| {
             if started.process == process {
-                // Had it no pid file yet, nobody could stop it otherwise.
+                // A child without a pid file yet cannot be stopped any other way.
                 drop(started.child.kill());
                 drop(started.child.wait());
             }
@@ -132,7 +132,7 @@ impl Children {
         });
     }
 
-    /// Ends all of them at once; for a first start that failed, where there is nothing to save.
+    /// Kills all children; for a failed first start, which has no data to save.
     pub(super) fn kill(&mut self) {
         for started in &mut self.0 {
             drop(started.child.kill());
@@ -142,13 +142,13 @@ impl Children {
     }
 }
 
-/// A process of the cluster that runs, whoever started it.
+/// Finds a running daemon of the cluster, even if this `up` did not start it.
 pub(super) fn find(layout: &Layout, process: Process) -> Result<Option<Running>, Failure> {
     Running::find(&layout.pid_file(process))
 }
 
-/// Those of `processes` that run and go on running: one that was killed this moment still has its pid and its lock until
-/// the kernel has torn it down, and would be taken for a healthy one.
+/// Returns the running `processes`, after a short wait: a just-killed process keeps its pid and lock until the kernel
+/// has torn it down, and would look healthy.
 pub(super) fn alive(layout: &Layout, processes: &[Process]) -> Result<Vec<Process>, Failure> {
     let mut found = Vec::new();
     for process in processes {
@@ -186,7 +186,7 @@ fn last_words(path: &PathBuf, start: u64) -> Option<String> {
     error.or_else(|| lines().next()).map(ToOwned::to_owned)
 }
 
-/// A daemon's exit status means to `up` what it meant to the daemon; a signal is a failure.
+/// Passes a daemon's exit status on as that of `up`; death by signal is `Failed`.
 fn exit_of(code: Option<i32>) -> Exit {
     match code {
         Some(2) => Exit::Usage,

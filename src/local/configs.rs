@@ -32,7 +32,7 @@ pub(super) fn write(layout: &Layout, marker: &Marker, process: Process) -> Resul
         .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))
 }
 
-/// An MDM's configuration. All members name the same stores, so that each knows its own from a stranger's.
+/// Builds an MDM's configuration. All members list the same store UUIDs, so that each can recognise a foreign store.
 pub(super) fn mdm(layout: &Layout, marker: &Marker, process: Process) -> MdmConfigFile {
     let member = |(process, store): (Process, &StoreUuid)| {
         let (api, raft) = (layout.port(process, "client API"), layout.port(process, "Raft"));
@@ -85,7 +85,7 @@ fn sdc(layout: &Layout, marker: &Marker, process: Process) -> Table {
         ("nbd", at(layout, process, "NBD")),
         ("nbd_own_user_only", Value::Boolean(true)),
     ]);
-    // A directory deep down has no room for a socket; TCP is there in any case.
+    // A deep directory exceeds the socket path limit; NBD over TCP is always available.
     let socket = layout.nbd_socket(process);
     if socket.as_os_str().len() <= MOST_SOCKET_PATH_BYTES {
         table.insert("nbd_socket".to_owned(), text(socket.display()));

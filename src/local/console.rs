@@ -17,11 +17,12 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// It opens a small database and a port.
+/// Startup timeout; the console only opens a small database and a port.
 const PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Starts it if it does not run, and returns the address that logs this host's owner in once. What is wrong is said on stderr.
+/// Starts the console if needed and returns its URL with a one-time login code. On failure, warns on stderr and returns
+/// `None`.
 pub(super) async fn start(
     layout: &Layout,
     marker: &Marker,
@@ -58,7 +59,8 @@ async fn until_serving(layout: &Layout, marker: &Marker, children: &mut Children
     Ok(format!("http://{endpoint}/"))
 }
 
-/// A cluster that gives no code has another way to log in, or none yet; the console's own page says which.
+/// Appends a one-time login code to the URL. If the cluster issues none, the console's login page explains how to log
+/// in.
 async fn with_code(address: String, session: &Session) -> String {
     let request = CreateLoginCodeRequest {};
     match ask!(session, "make a login code", Freshness::Linearizable, UsersClient.create_login_code(request)) {

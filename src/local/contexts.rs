@@ -1,8 +1,8 @@
-//! Which context names which cluster of `up`: `local` the one in the default directory, and the path of its directory any
-//! other. So no cluster takes another's name, and only `up` changes which one is current.
+//! Context names for clusters of `up`: `local` for the default directory, and the directory's path for any other. So
+//! names never collide, and only `up` changes the current context.
 //!
-//! While the default directory has no cluster, `local` is also a name of the one that was started last: scripts that know no
-//! other name go on working.
+//! While the default directory has no cluster, `local` is also an alias of the cluster started last, for scripts that
+//! know no other name.
 
 use std::{
     fs,
@@ -20,21 +20,21 @@ use crate::{
     error::Failure,
 };
 
-/// What is current now, and what was before, if that was another.
+/// The new current context, and the previous one if it differs.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Entered {
     pub(super) name: String,
     pub(super) before: Option<String>,
 }
 
-/// The cluster in `dir`, which has these MDMs, is the current one from now on. Directories whose cluster is gone lose theirs.
+/// Makes the cluster in `dir` the current context, and prunes contexts of directories without a cluster.
 pub(super) fn enter(file: &mut ContextFile, default: Option<&Path>, dir: &Path, mdm: &[Endpoint]) -> Entered {
     file.retain(|name, _| !Path::new(name).is_absolute() || Path::new(name).join(marker::FILE).exists());
     match in_default(default) {
         Ok(None) => file.insert(LOCAL, mdm.to_vec()),
-        // An earlier build wrote every cluster's MDMs there.
+        // Repair `local`, which older builds overwrote with any cluster's MDMs.
         Ok(Some(own)) => file.insert(LOCAL, own),
-        // A newer build's; that one knows.
+        // The marker is unreadable, probably from a newer build: leave `local` alone.
         Err(_) => {}
     }
     let name = name_of(default, dir);
@@ -42,15 +42,14 @@ pub(super) fn enter(file: &mut ContextFile, default: Option<&Path>, dir: &Path, 
     Entered { name, before }
 }
 
-/// The cluster that was in `dir` is no more. A context that leads nowhere only confuses.
+/// Removes the contexts of the wiped cluster in `dir`.
 pub(super) fn leave(file: &mut ContextFile, default: Option<&Path>, dir: &Path, mdm: &[Endpoint]) {
     let name = name_of(default, dir);
     let is_free = matches!(in_default(default), Ok(None));
     file.retain(|context, of| if context == LOCAL { !is_free || of != mdm } else { context != name });
 }
 
-/// What must be known by whoever looks for the processes of this cluster, if `up` made it on this host and its directories
-/// have other names than what is in them.
+/// Returns a warning if this is a local cluster whose directory names differ from its process names.
 pub(crate) fn directory_warning(cluster_id: &str) -> Option<String> {
     let (dir, marker) = made_here().find(|(_, marker)| marker.cluster_id.to_string() == cluster_id)?;
     marker.layout(dir).warning()
@@ -71,7 +70,7 @@ pub(crate) fn directory_of(mdm: &[Endpoint]) -> Option<PathBuf> {
     })
 }
 
-/// The clusters that `up` made on this host, as far as contexts lead to them.
+/// Lists the local clusters found through contexts or in the default directory.
 fn made_here() -> impl Iterator<Item = (PathBuf, Marker)> {
     let file = context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     let named = file.names(|name, _| Path::new(name).is_absolute());
@@ -84,7 +83,7 @@ fn name_of(default: Option<&Path>, dir: &Path) -> String {
     if default.map(real).as_ref() == Some(&dir) { LOCAL.to_owned() } else { dir.display().to_string() }
 }
 
-/// However it was written: by a link, or with `..`.
+/// Resolves symbolic links and `..`, where possible.
 fn real(dir: &Path) -> PathBuf {
     fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned())
 }

@@ -1,4 +1,4 @@
-//! One `up` or `down` at a time per directory, and who made the directory.
+//! A lock that allows one `up` or `down` at a time per directory, and records whether it created the directory.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},

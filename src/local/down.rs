@@ -1,5 +1,5 @@
-//! `pflex down`: the console and clients first, so that they finish what they promised, then servers, then MDMs, which the others need to
-//! the end. Each gets SIGTERM and time; what does not end in that time is killed, and the command says so.
+//! `pflex down`: stops the console and clients first, so that IO in flight completes, then servers, then MDMs, which
+//! the others need until the end. Each gets SIGTERM and a grace period, and is then killed with a message.
 
 use std::{
     fs,
@@ -23,9 +23,9 @@ use crate::{
     units::format_duration,
 };
 
-/// For all processes of a kind together: an SDC drains for 5 s, an SDS checkpoints, an MDM hands its leadership over.
+/// Grace period for all processes of a kind: an SDC drains for 5 s, an SDS checkpoints, an MDM transfers leadership.
 pub(super) const CLEAN_STOP: Duration = Duration::from_secs(15);
-/// SIGKILL needs no cooperation, only the end of a system call.
+/// Time to wait after SIGKILL, which takes effect once the current system call ends.
 const KILL_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args, Debug)]
@@ -47,7 +47,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
         Failure::new(Exit::NotFound, format!("{} holds no cluster of `pflex up`", dir.display()))
             .remedy("name its directory with --dir")
     };
-    // Looked at first, because locking would make the directory.
+    // Checked first, because locking would create the directory.
     if !dir.join(marker::FILE).exists() {
         return Err(nothing());
     }
@@ -75,7 +75,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stops those that run, kind by kind.
+/// Stops the running processes, kind by kind.
 pub(super) fn stop(layout: &Layout, processes: &[Process], patience: Duration) -> Result<(), Failure> {
     for kind in [Kind::Mgmt, Kind::Sdc, Kind::Sds, Kind::Mdm] {
         let mut running = Vec::new();
@@ -111,7 +111,7 @@ fn wipe(layout: &Layout, marker: &Marker, processes: &[Process]) -> Result<(), F
     // The marker goes last: until then `down --wipe` can be run again.
     let path = layout.dir().join(marker::FILE);
     fs::remove_file(&path).map_err(|error| Failure::io(format!("remove {}", path.display()), error))?;
-    // No reason to fail: the data is gone as asked.
+    // Context clean-up is best effort: the data is already removed.
     if let Ok(path) = context::path()
         && path.exists()
     {

@@ -13,18 +13,18 @@ use pflex_common::net::Endpoint;
 
 use crate::error::{Exit, Failure};
 
-/// All listen here: the cluster of `up` is for one host, and nothing of it is encrypted yet.
+/// The address of all listeners: the cluster of `up` is local to one host, and unencrypted.
 pub(crate) const HOST: &str = "127.0.0.1";
 /// An SDS's ports run from 9100, 9200 and 9700 on, and an SDC's and MDM's up to 9099: more would collide.
 pub(super) const MOST_SERVERS: u32 = 100;
-/// As for servers.
+/// Bounded by the port scheme, like the number of servers.
 pub(super) const MOST_CLIENTS: u32 = 100;
 /// The highest port of the scheme; the offset must leave room for it.
 const HIGHEST_PORT: u16 = 9_799;
 /// The largest offset that keeps all ports valid.
 pub(super) const MOST_OFFSET: u16 = u16::MAX - HIGHEST_PORT;
 
-/// What a process is.
+/// The kind of daemon.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Kind {
     Mdm,
@@ -47,7 +47,7 @@ impl fmt::Display for Kind {
 /// How the process directories of a cluster are counted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Directories {
-    /// Like the processes in them.
+    /// `sds1/` has server `sds1`.
     FromOne,
     /// `sds0/` has server `sds1`.
     FromZero,
@@ -57,13 +57,13 @@ pub(super) enum Directories {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Process {
     pub(super) kind: Kind,
-    /// From 1.
+    /// Counted from 1.
     pub(super) number: u32,
     directories: Directories,
 }
 
 impl Process {
-    /// What it is called in the cluster.
+    /// Returns the process's name in the cluster.
     pub(super) fn name(self) -> String {
         format!("{}{}", self.kind, self.number)
     }
@@ -88,7 +88,7 @@ impl fmt::Display for Process {
     }
 }
 
-/// How many of each.
+/// The number of daemons of each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Counts {
     pub(super) mdm: u32,
@@ -126,7 +126,7 @@ impl Layout {
         mdms.chain(self.of_kind(Kind::Sds, counts.sds)).chain(self.of_kind(Kind::Sdc, counts.sdc)).collect()
     }
 
-    /// The one console, which is no part of what `up` waits for.
+    /// Returns the console process, which the health checks of `up` do not include.
     pub(super) fn console(&self) -> Process {
         self.process(Kind::Mgmt, 1)
     }
@@ -138,7 +138,7 @@ impl Layout {
         processes
     }
 
-    /// A warning to people, where directories have other names than the processes in them.
+    /// Returns a warning if directory names differ from process names.
     pub(super) fn warning(&self) -> Option<String> {
         match self.directories {
             Directories::FromOne => None,

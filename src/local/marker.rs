@@ -1,4 +1,4 @@
-//! `cluster.toml`: what a directory of `pflex up` is, so that the next `up` continues the same cluster.
+//! `cluster.toml`: describes the cluster in a directory of `pflex up`, so that the next `up` resumes it.
 //!
 //! ```toml
 //! format = 2
@@ -51,33 +51,34 @@ const FORMAT_FROM_ZERO: u32 = 1;
 pub(super) struct Marker {
     format: u32,
     pub(super) cluster_id: ClusterId,
-    /// Whether the first start came to its end, so that the demo volume and the rest are there.
+    /// Whether the first start finished, including the pool and the demo volume.
     pub(super) complete: bool,
     mdm: u32,
     sds: u32,
     sdc: u32,
     pub(super) port_offset: u16,
     pub(super) device_size_bytes: u64,
-    /// Of each SDS.
+    /// Devices per SDS.
     #[serde(default = "one")]
     pub(super) devices: u32,
-    /// The store of each MDM, in order (S18). Here before any of them is made, so that all configurations agree.
+    /// The store UUID of each MDM, in order (S18). Recorded before any store is created, so that all configurations
+    /// agree.
     pub(super) stores: Vec<StoreUuid>,
     made: BTreeSet<String>,
-    /// Of these the ones that were removed from the cluster since, and are not started.
+    /// The entries of `made` that were since removed from the cluster, and are not started.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     removed: BTreeSet<String>,
-    /// Whom processes tell what they do, as `--otlp` said last.
+    /// The OTLP endpoint last given with `--otlp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) otlp: Option<String>,
 }
 
-/// Of clusters that were made when there was no choice.
+/// The device count of clusters that predate `--devices`.
 const fn one() -> u32 {
     1
 }
 
-/// Only this much of a newer file is sure to be as we know it.
+/// Only the version field, the one part of a newer file that is safe to parse.
 #[derive(Deserialize)]
 struct FormatOnly {
     format: u32,
@@ -112,7 +113,7 @@ impl Marker {
         (self.mdm, self.sds, self.sdc) = (counts.mdm, counts.sds, counts.sdc);
     }
 
-    /// Where everything of the cluster is, which lives in `dir`.
+    /// Returns the layout of this cluster in `dir`.
     pub(super) fn layout(&self, dir: PathBuf) -> Layout {
         let directories = if self.format > FORMAT_FROM_ZERO { Directories::FromOne } else { Directories::FromZero };
         Layout::new(dir, self.port_offset, directories)
@@ -126,7 +127,7 @@ impl Marker {
         self.made.insert(process.directory());
     }
 
-    /// Whether somebody has removed it from the cluster (`pflex sds remove`), as far as an `up` has seen.
+    /// Whether an `up` has seen that the process was removed from the cluster (`pflex sds remove`).
     pub(super) fn is_removed(&self, process: Process) -> bool {
         self.removed.contains(&process.directory())
     }
@@ -196,7 +197,7 @@ mod tests {
         assert!(!loaded.is_made(layout.process(Kind::Mdm, 1)));
     }
 
-    /// As the builds wrote it that knew no other format.
+    /// Uses a file as written by builds that knew only format 1.
     #[test]
     fn a_cluster_of_format_1_keeps_its_directories_and_its_format() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
 //! `pflex up` and `pflex down`: a whole cluster on this host, each daemon a process of its own.
 //!
-//! Reading order: [`plan`] (what is to be), [`layout`] and [`marker`] (where it is and what it was), [`up`] with
+//! Reading order: [`plan`] (desired state), [`layout`] and [`marker`] (paths, ports and persisted state), [`up`] with
 //! [`configs`], [`children`], [`populate`] and [`contexts`], then [`down`].
 //!
 //! A cluster lives in one directory. Nothing outside it is written but its context in the user's context file.

@@ -1,4 +1,4 @@
-//! What `up` is to start, from its flags and from what the directory already is. Pure.
+//! Computes what `up` starts, from its flags and the directory's existing cluster. Pure.
 
 use super::{
     layout::{self, Counts, MOST_OFFSET},
@@ -11,9 +11,9 @@ use crate::{
 
 const DEFAULT_COUNTS: Counts = Counts { mdm: 3, sds: 3, sdc: 1 };
 const DEFAULT_DEVICE_SIZE_BYTES: u64 = 16 << 30;
-/// Below this a device has no room for its journal and a volume worth the name.
+/// Smallest device that holds its journal and a useful volume.
 const LEAST_DEVICE_SIZE_BYTES: u64 = 1 << 30;
-/// On one machine more are no test of anything.
+/// Maximum devices per server; more serve no purpose on one machine.
 const MOST_DEVICES: u32 = 16;
 
 /// The value of `--device-size`, rounded up to whole MiB. A size that is too small is left for [`plan`] to refuse.
@@ -24,7 +24,7 @@ pub(super) fn parse_device_size(text: &str) -> Result<u64, String> {
     Ok(bytes)
 }
 
-/// What the flags say; what they leave out is the directory's, else the default.
+/// The flags of `up`. Omitted ones default to the existing cluster's values, then to the built-in defaults.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Wishes {
     pub(super) mdm: Option<u32>,
@@ -35,17 +35,17 @@ pub(super) struct Wishes {
     pub(super) devices: Option<u32>,
 }
 
-/// What will be.
+/// The cluster's resulting size and ports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Plan {
     pub(super) counts: Counts,
     pub(super) port_offset: u16,
     pub(super) device_size_bytes: u64,
-    /// Of each SDS.
+    /// Devices per SDS.
     pub(super) devices: u32,
 }
 
-/// Decides. An existing cluster may get more servers and clients; everything else about it is settled.
+/// Computes and validates the plan. An existing cluster may gain servers and clients; everything else is fixed.
 pub(super) fn plan(existing: Option<&Marker>, wishes: Wishes) -> Result<Plan, Failure> {
     let plan = match existing {
         None => fresh(wishes),

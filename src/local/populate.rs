@@ -1,4 +1,4 @@
-//! What a new cluster gets: a domain, its servers and clients, a pool, a mapped volume. And waiting until it is well.
+//! Creates a new cluster's domain, servers, clients, pool and mapped volume, and waits until it is healthy.
 //!
 //! Every step may be repeated: objects are made with "if it does not exist", so an `up` that was interrupted is finished
 //! by the next one.
@@ -32,18 +32,18 @@ pub(super) const VOLUME: &str = "demo";
 pub(super) const VOLUME_BYTES: u64 = 1 << 30;
 /// Two copies, or one where there is only one server.
 const COPIES: u32 = 2;
-/// Between two looks at something that takes seconds.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(50);
-/// One look at the status may take so long; the next one asks afresh.
+/// Timeout of one poll.
 const ONE_LOOK: Duration = Duration::from_secs(2);
 
-/// The domain.
+/// Creates the protection domain.
 pub(super) async fn create_domain(session: &Session) -> Result<(), Failure> {
     let request = CreateDomainRequest { request: None, name: DOMAIN.to_owned(), if_not_exists: true };
     change!(session, "create domain default", AdminClient.create_domain(request)).map(drop)
 }
 
-/// A server.
+/// Adds a server to the domain.
 pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Failure> {
     let what = format!("add SDS {name}");
     let request = CreateSdsRequest {
@@ -56,14 +56,14 @@ pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Fa
     change!(session, &what, AdminClient.create_sds(request)).map(drop)
 }
 
-/// A client.
+/// Adds a client.
 pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Failure> {
     let what = format!("add SDC {name}");
     let request = CreateSdcRequest { request: None, name, if_not_exists: true };
     change!(session, &what, AdminClient.create_sdc(request)).map(drop)
 }
 
-/// The pool; its servers are there already, so that its groups are assigned at once.
+/// Creates the pool. Its servers already exist, so its placement groups are assigned at once.
 pub(super) async fn create_pool(session: &Session, servers: u32) -> Result<(), Failure> {
     let request = CreatePoolRequest {
         request: None,
@@ -77,7 +77,7 @@ pub(super) async fn create_pool(session: &Session, servers: u32) -> Result<(), F
     change!(session, "create pool default", AdminClient.create_pool(request)).map(drop)
 }
 
-/// The volume, mapped to a client if there is one.
+/// Creates the demo volume and maps it to `client`, if given.
 pub(super) async fn create_volume(session: &Session, client: Option<String>) -> Result<(), Failure> {
     let request = CreateVolumeRequest {
         request: None,
@@ -106,20 +106,20 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
     }
 }
 
-/// From now on only the user who runs it, and whoever logs in, may use the cluster: the host may have other users.
+/// Requires authentication from everyone but the OS user who runs the cluster: the host may have other users.
 pub(super) async fn close_access(session: &Session) -> Result<(), Failure> {
     let request = SetAccessRequest { request: None, open: false, dry_run: false };
     change!(session, "secure the cluster", UsersClient.set_access(request)).map(drop)
 }
 
-/// A device as its process opened it.
+/// A device's id and current incarnation, as its server reports them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Opened {
     device: u32,
     incarnation: u64,
 }
 
-/// The end of the whole command's patience, and what is watched meanwhile.
+/// The command's overall deadline, and the children to monitor while waiting.
 pub(super) struct Waiting<'a> {
     pub(super) layout: &'a Layout,
     pub(super) children: &'a mut Children,
@@ -128,7 +128,7 @@ pub(super) struct Waiting<'a> {
 }
 
 impl Waiting<'_> {
-    /// Waits until the quorum has a leader and `good` says that it will do. `good` returns what is still missing.
+    /// Waits until there is a leader and `good` accepts the status. An error from `good` says what is still missing.
     pub(super) async fn until(
         &mut self,
         session: &Session,
@@ -151,8 +151,8 @@ impl Waiting<'_> {
         }
     }
 
-    /// Waits until each of these processes, which this run started, serves; returns the devices they opened. Until then
-    /// what the MDM says of one of them may be about its previous life.
+    /// Waits until each newly started process serves, and returns the devices they opened. Until then the MDM's view of
+    /// a process may describe its previous incarnation.
     pub(super) async fn until_answering(&mut self, started: &[Process]) -> Result<Vec<Opened>, Failure> {
         let mut all = Vec::new();
         for process in started {
@@ -179,8 +179,8 @@ impl Waiting<'_> {
         Ok(all)
     }
 
-    /// Waits until each of these servers beats and has brought a device, and the MDM knows the devices that were opened
-    /// now by this life of theirs: only then has a pool a place for its copies, and is the MDM's verdict about the present.
+    /// Waits until each server sends heartbeats and has a device, and the MDM knows the current incarnation of each
+    /// `opened` device. Only then can a pool place its replicas, and is the reported health current.
     pub(super) async fn until_serving(
         &mut self,
         session: &Session,
@@ -231,7 +231,7 @@ impl Waiting<'_> {
     }
 }
 
-/// Every member takes part.
+/// Checks that there is a leader and every MDM is up.
 pub(super) fn quorum_complete(status: &ClusterStatus) -> Result<(), String> {
     match status.members.iter().find(|member| member.state != "up") {
         _ if status.leader == 0 => Err("no MDM leads".to_owned()),
@@ -240,7 +240,7 @@ pub(super) fn quorum_complete(status: &ClusterStatus) -> Result<(), String> {
     }
 }
 
-/// Each of these names has registered and beats.
+/// Checks that each named component is registered and active.
 pub(super) fn all_active(status: &ClusterStatus, names: &[String]) -> Result<(), String> {
     for name in names {
         match status.components.iter().find(|component| component.name == *name) {
@@ -252,7 +252,7 @@ pub(super) fn all_active(status: &ClusterStatus, names: &[String]) -> Result<(),
     Ok(())
 }
 
-/// Each of these servers is alive and has a device.
+/// Checks that each server is alive and has a device.
 fn all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> {
     for name in servers {
         match rows.iter().find(|row| row.sds.as_ref().is_some_and(|sds| sds.name == *name)) {
@@ -267,7 +267,7 @@ fn all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-/// What a server's answer says of its devices; none if it does not serve.
+/// Extracts the opened devices from a probe; `None` if the server is not serving.
 fn opened_by(answer: Answer<SdsStats>) -> Option<Vec<Opened>> {
     match answer {
         Answer::Serves(stats) => {
@@ -278,7 +278,7 @@ fn opened_by(answer: Answer<SdsStats>) -> Option<Vec<Opened>> {
     }
 }
 
-/// Each of these devices is registered as it was opened, or opened again since.
+/// Checks that each device is registered with this incarnation or a later one.
 fn all_known(rows: &[SdsRow], opened: &[Opened]) -> Result<(), String> {
     for own in opened {
         let known = rows.iter().flat_map(|row| &row.devices).find(|device| device.id == own.device);
@@ -290,7 +290,7 @@ fn all_known(rows: &[SdsRow], opened: &[Opened]) -> Result<(), String> {
     Ok(())
 }
 
-/// The verdict is "ok".
+/// Checks that the cluster's health is "ok".
 pub(super) fn healthy(status: &ClusterStatus) -> Result<(), String> {
     if status.health == "ok" {
         return Ok(());
@@ -310,7 +310,8 @@ pub(super) async fn existing(session: &Session) -> Result<BTreeSet<String>, Fail
     Ok(servers.chain(clients.into_iter().filter_map(|row| Some(row.sdc?.name))).collect())
 }
 
-/// The pools that no waiting makes whole: there are fewer servers than they have copies, or groups have no place.
+/// Returns the pools that waiting cannot make healthy: they have fewer servers than copies, or unassigned placement
+/// groups.
 pub(super) async fn short_pools(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
     let servers =
@@ -327,7 +328,8 @@ pub(super) async fn short_pools(session: &Session) -> Result<BTreeSet<String>, F
     Ok(pools.iter().filter(|row| is_short(row)).filter_map(|row| Some(row.pool.as_ref()?.name.clone())).collect())
 }
 
-/// Nothing is wrong that the processes of this directory can mend. `own` are their names, `short` the pools that lack servers.
+/// Checks health, ignoring faults that this directory's processes cannot fix. `own` are their names, `short` the pools
+/// that lack servers.
 pub(super) fn well_but_for_others(
     status: &ClusterStatus,
     own: &[String],
@@ -339,7 +341,7 @@ pub(super) fn well_but_for_others(
         named.is_some_and(|(_, name)| !own.iter().any(|own| own == name))
     };
     let faults = || status.reasons.iter().filter(|reason| reason.severity != "info");
-    // What a server that somebody else has to start holds is missing in every pool.
+    // A faulty server outside this directory can degrade any pool.
     let lacks = faults().any(|reason| others(&reason.object) && reason.object.contains("sds "));
     let excused = |object: &str| {
         let pool = object.strip_prefix("pool ").is_some_and(|pool| lacks || short.contains(pool));

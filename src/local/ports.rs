@@ -1,5 +1,5 @@
-//! Whether a port is free, and who has it if not. `up` looks before it starts anything, so that a taken port leaves
-//! nothing half-started; the daemon's own bind decides all the same.
+//! Checks whether a port is free, and which process holds it. `up` checks before it starts anything, so that a port
+//! conflict leaves nothing half-started; the daemon's own bind is authoritative.
 
 use std::{
     fs, io,
@@ -36,7 +36,7 @@ pub(super) fn check_free(process: Process, plane: &str, endpoint: &Endpoint) -> 
     }
 }
 
-/// A process that was killed this moment may still have its ports: it belongs to nobody by now, and they are free soon.
+/// Binds, retrying while the port has no visible owner: a just-killed process holds its ports briefly.
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let started = Instant::now();
     loop {

@@ -1,9 +1,8 @@
-//! `pflex up`: starts what does not run, and on a new directory makes the cluster.
+//! `pflex up`: creates a local cluster in a new directory, or starts the stopped daemons of an existing one.
 //!
-//! Everything that can be refused is refused before the first process starts: a directory of something else, counts, ports,
-//! space. A first start that fails before the quorum exists leaves nothing behind; one that fails later stops what it
-//! started, and the next `up` takes it from there. Running it on a cluster starts only what does not run, so it is also how
-//! a killed daemon is started again.
+//! All checks run before the first process starts: foreign directories, counts, ports, free space. A first start that
+//! fails before there is a quorum leaves nothing behind; one that fails later stops what it started, and the next `up`
+//! resumes it.
 
 use std::{
     collections::BTreeSet,
@@ -40,11 +39,11 @@ use crate::{
     units::format_size,
 };
 
-/// A first start takes seconds, a resync after a crash more.
+/// Default timeout: a first start takes seconds, a resync after a crash longer.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Left for logs and metadata; devices are sparse and grow with what is written.
 const LEAST_FREE_BYTES: u64 = 1 << 30;
-/// How often `--foreground` looks after its processes.
+/// How often `--foreground` checks its processes.
 const FOREGROUND_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args, Debug)]
@@ -146,9 +145,9 @@ struct Up {
     marker: Marker,
     /// The directory had no cluster when this run began.
     fresh: bool,
-    /// The quorum answered: from here on the directory is worth keeping.
+    /// The MDM quorum has answered, so the directory is kept on failure.
     founded: bool,
-    /// What does not run and can be started.
+    /// Stopped processes that can be started.
     to_start: Vec<Process>,
     /// MDMs whose store was lost (S18).
     lost: Vec<Process>,
@@ -158,7 +157,7 @@ struct Up {
 }
 
 impl Up {
-    /// All checks; nothing is written.
+    /// Runs all checks without writing anything.
     fn prepare(
         dir: PathBuf,
         wishes: Wishes,
@@ -196,7 +195,7 @@ impl Up {
                 continue;
             }
             if let Err(taken) = check_ports(&layout, process) {
-                // Somebody may have started it since the first look; a daemon takes its pid file before its ports.
+                // The daemon may have been started since the first check; it takes its pid file before its ports.
                 if children::find(&layout, process)?.is_some() {
                     continue;
                 }
@@ -224,11 +223,12 @@ impl Up {
         self.say_what_starts();
         self.launch(Kind::Mdm, |_, _| true)?;
         let complete = self.marker.complete;
-        // MDMs that return ask them what they have followed before they elect a leader.
+        // Start known servers and clients early: restarting MDMs query them about the cluster they have followed before
+        // electing a leader.
         let known = |marker: &Marker, process: Process| complete && marker.is_made(process);
         self.launch(Kind::Sds, known)?;
         self.launch(Kind::Sdc, known)?;
-        // A member whose store is lost stays away, so then a majority must do.
+        // An MDM whose store is lost is not started, so a majority must then suffice.
         let whole = self.lost.is_empty();
         let session = self.session.clone();
         let counts = self.plan.counts;
@@ -258,7 +258,7 @@ impl Up {
         self.launch(Kind::Sdc, |_, process| new.contains(&process))?;
         let servers = self.names(Kind::Sds);
         let clients = self.names(Kind::Sdc);
-        // What the MDM says of those that were started just now may still be about their previous life.
+        // The MDM's view of just-started processes may still describe their previous incarnation.
         let started = self.to_start.clone();
         let opened = self.waiting(deadline).until_answering(&started).await?;
         self.waiting(deadline).until_serving(&session, &servers, &opened).await?;
@@ -274,7 +274,7 @@ impl Up {
             match (whole, complete) {
                 (false, _) => Ok(()),
                 (true, false) => populate::healthy(status),
-                // People have done things to it since: what is wrong may be none of this command's business.
+                // An existing cluster may have faults that `up` cannot fix.
                 (true, true) => populate::well_but_for_others(status, &own, &short),
             }
         };
@@ -293,8 +293,8 @@ impl Up {
         Ok(status)
     }
 
-    /// A server or client that was removed from the cluster is not started any more. That holds even if its name is added again: the
-    /// cluster does not know its devices, and to empty them is for a person to decide.
+    /// Stops starting servers and clients that were removed from the cluster, even if the name is added again: the
+    /// cluster does not know their devices, and wiping those is the operator's decision.
     async fn heed_removals(&mut self, session: &Session) -> Result<(), Failure> {
         let existing = populate::existing(session).await?;
         for process in self.layout.processes(self.plan.counts) {
@@ -332,7 +332,7 @@ impl Up {
         Ok(())
     }
 
-    /// That a store was made is remembered before its process first runs: what is missing later was lost.
+    /// Records a process's store before its first run, so that a store missing later counts as lost.
     fn remember(&mut self, process: Process) -> Result<(), Failure> {
         self.marker.set_made(process);
         self.marker.save(self.layout.dir())
@@ -363,8 +363,8 @@ impl Up {
         }
     }
 
-    /// After a failure: of a first start nothing stays running, and if no quorum came to be, nothing stays at all.
-    /// Returns whether nothing is left.
+    /// Cleans up after a failed first start: kills the children and, if no quorum formed, removes the files. Returns
+    /// whether the files were removed.
     fn give_up(&mut self) -> bool {
         if !self.fresh {
             return false;
@@ -389,8 +389,7 @@ impl Up {
         }
     }
 
-    /// Commands go to this cluster from now on. Returns the context that names it; without one the cluster is no worse, only
-    /// further away.
+    /// Makes this cluster the current context and returns its name. A failure is only a warning, and returns `None`.
     fn write_context(&self) -> Option<String> {
         let members = self.layout.mdm_members(self.plan.counts.mdm);
         let default = cluster_dir(None).ok();
@@ -407,7 +406,7 @@ impl Up {
         if let Some(before) = before {
             eprintln!("the current context is now {name}, no longer {before}");
         }
-        // Whoever set a variable may have another cluster in mind, or have forgotten it.
+        // Environment variables override the context and may point to another cluster.
         match Target::default().members() {
             Ok(chosen) if chosen.mdm.iter().any(|mdm| members.contains(mdm)) => {}
             Ok(_) | Err(_) => {
@@ -451,7 +450,7 @@ impl Up {
         output::print(&Document::One(record), format)
     }
 
-    /// Until a signal: says what ends, then stops the rest in order.
+    /// Reports exiting daemons until a signal arrives, then stops the rest in order.
     async fn stay(&mut self, interrupted: &pflex_common::shutdown::Shutdown) -> Result<(), Failure> {
         let mut period = tokio::time::interval(FOREGROUND_PERIOD);
         loop {
@@ -476,8 +475,8 @@ impl Up {
     }
 }
 
-/// A new cluster takes no directory that somebody else has made. One that counts from 0 may be of a cluster whose marker was
-/// lost.
+/// Fails if a process directory of a new cluster already exists. Zero-based names are checked too: they may belong to a
+/// cluster whose marker was lost.
 fn check_unused(layout: &Layout, counts: Counts) -> Result<(), Failure> {
     let earlier = Layout::new(layout.dir().to_owned(), 0, Directories::FromZero);
     let mut dirs = [layout, &earlier].into_iter().flat_map(|layout| {

@@ -43,7 +43,7 @@ pub(crate) enum Document {
     One(Record),
 }
 
-/// Prints to stdout. A reader that went away (`| head`) is no failure: there is nobody left to tell.
+/// Prints to stdout. A closed pipe (`| head`) is not an error.
 pub(crate) fn print(document: &Document, format: Format) -> Result<(), Failure> {
     if let (Document::List(noun, records), Format::Table | Format::Wide) = (document, format)
         && records.is_empty()
@@ -68,12 +68,12 @@ pub(crate) fn write_styled(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Empties the screen for the next picture of `--watch`; in a pipe pictures follow one another.
+/// Clears the screen for the next refresh of `--watch`; does nothing in a pipe.
 pub(crate) fn clear_screen() -> Result<(), Failure> {
     if io::stdout().is_terminal() { write_styled("\x1b[H\x1b[2J") } else { Ok(()) }
 }
 
-/// Whether stdout takes colours: a terminal, and nobody said `NO_COLOR`.
+/// Whether to use colours: stdout is a terminal and `NO_COLOR` is unset or empty.
 pub(crate) fn colours() -> bool {
     io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }

@@ -1,4 +1,4 @@
-//! An object as every format sees it: named fields in a fixed order, each with the place it takes in a table.
+//! The format-independent description of an object: ordered, named fields, each with its visibility in tables.
 
 use serde::{
     Serialize, Serializer,
@@ -23,7 +23,7 @@ pub(crate) enum Value {
 }
 
 impl Value {
-    /// For a table cell.
+    /// Formats the value for a table cell.
     pub(super) fn cell(&self) -> String {
         match self {
             Self::Null => "-".to_owned(),
@@ -112,7 +112,7 @@ pub(super) struct Field {
 /// An object to print.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
-    /// What `-o name` prints: what other commands take to mean this object.
+    /// The identifier that `-o name` prints and other commands accept.
     pub(crate) name: String,
     pub(super) fields: Vec<Field>,
 }
@@ -152,7 +152,7 @@ impl Record {
         self
     }
 
-    /// The fields that a table of many shows.
+    /// Returns the fields shown in a list.
     pub(super) fn shown(&self, wide: bool) -> impl Iterator<Item = &Field> {
         self.fields.iter().filter(move |field| match field.show {
             Show::Always => true,
@@ -161,7 +161,7 @@ impl Record {
         })
     }
 
-    /// The fields of a page about this one.
+    /// Returns the fields shown in the single-object view.
     pub(super) fn page(&self, wide: bool) -> impl Iterator<Item = &Field> {
         self.fields.iter().filter(move |field| match field.show {
             Show::Always | Show::Detail => true,

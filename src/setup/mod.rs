@@ -29,9 +29,9 @@ use account::Account;
 
 /// The context by which root's commands find the cluster.
 const CONTEXT: &str = "system";
-/// For a daemon to become healthy: a server formats its disks, and an MDM fetches the state.
+/// Time for a daemon to become healthy: a server formats its disks, and an MDM fetches the state.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Hidden from the unit by its hardening, or emptied when it or the host stops.
+/// Directories that the unit's hardening hides, or that are emptied when the unit or host stops.
 const NO_PLACE_FOR_DEVICES: [&str; 6] = ["/home", "/root", "/tmp", "/var/tmp", "/run", "/dev/shm"];
 
 #[derive(Subcommand, Debug)]
@@ -112,7 +112,7 @@ pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
     set_up(role, &words, Some(&text_file::secret(&join.join)?), options)
 }
 
-/// Checked before the token is used up.
+/// Validates the address before the join token is used up, and returns its flag.
 fn address_flag(host: &str) -> Result<String, Failure> {
     let endpoint = Endpoint::new(host, 0);
     let foreign =
@@ -123,7 +123,7 @@ fn address_flag(host: &str) -> Result<String, Failure> {
     }
 }
 
-/// Checked before the token is used up.
+/// Validates a device path before the join token is used up, and returns its flag.
 fn device_flag(path: PathBuf) -> Result<String, Failure> {
     let failed = |error| Failure::io(format!("--device {}", path.display()), error);
     let absolute = std::path::absolute(&path).map_err(failed)?;
@@ -167,7 +167,7 @@ fn enrol(role: Role, account: &Account, words: &[String], token: Option<&str>) -
     let output = account.running(&mut command).output().map_err(failed)?;
     let said = String::from_utf8_lossy(&output.stderr);
     if output.status.success() {
-        // It also names the configuration, which is about to move.
+        // Omit the configuration's path from the child's output: the file is about to move.
         said.lines().for_each(|line| eprintln!("{}", line.split("; its configuration").next().unwrap_or(line)));
         return Ok(());
     }
@@ -176,7 +176,8 @@ fn enrol(role: Role, account: &Account, words: &[String], token: Option<&str>) -
     Err(Failure::new(exit.unwrap_or(Exit::Failed), said.trim_start_matches("error: ")))
 }
 
-/// An MDM's certificate lets root in without a password, so the other daemons of its host leave the context alone.
+/// Adds the cluster to root's contexts. An MDM's certificate lets root in without a password, so other daemons on an
+/// MDM's host leave the context alone.
 fn add_context(role: Role, settings: &Settings) -> Result<(), Failure> {
     let Some(tls) = settings.tls_dir().filter(|_| role == Role::Mdm || !Role::Mdm.system_config().exists()) else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! `pflex setup trust`: the one step of a restore that the cluster cannot take over the network, because nobody trusts it yet.
+//! `pflex setup trust`: installs a restored cluster's new CA on this host. This cannot be done over the network,
+//! because no daemon trusts that CA yet.
 
 use std::{fs, io, path::Path};
 
@@ -11,7 +12,8 @@ use crate::{
     text_file,
 };
 
-/// MDMs are left out: the restored one has the authority, and those from before the restore must never run again.
+/// Installs the CA certificate and restarts the daemons. MDMs are skipped: the restored one has the CA, and those from
+/// before the restore must never run again.
 pub(super) fn install(file: &Path) -> Result<(), Failure> {
     let account = Account::find()?;
     let authorities =
@@ -23,7 +25,7 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
     for role in [Role::Sds, Role::Sdc, Role::Mgmt].into_iter().filter(|role| role.system_config().exists()) {
         let (settings, unit) = (Settings::read(role.word(), &role.system_config())?, role.unit());
         let Some(dir) = settings.tls_dir() else { continue };
-        // With its renewal due, it gets a certificate of the new authority at once.
+        // Mark renewal as due, so that the daemon gets a certificate from the new CA at once.
         for (name, text) in [(RENEWAL_DUE, "0"), (AUTHORITY, &authorities)] {
             let path = dir.join(name);
             account.replace(&path, text).map_err(|error| Failure::io(format!("write {}", path.display()), error))?;
@@ -39,7 +41,7 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Read as a daemon would read it.
+/// Whether a daemon could load a CA certificate from `text`.
 fn is_certificate(text: &str) -> io::Result<bool> {
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join(AUTHORITY), text)?;

@@ -19,10 +19,10 @@ use crate::{
 };
 
 const POLL: Duration = Duration::from_millis(250);
-/// A daemon that waits for the cluster accepts the connection and does not answer.
+/// Timeout of one health probe: a daemon that waits for the cluster accepts the connection and does not answer.
 const ONE_PROBE: Duration = Duration::from_secs(2);
 
-/// Enables and starts the unit, and waits until the daemon says that it is well.
+/// Enables and starts the unit, and waits until the daemon reports healthy.
 pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Result<(), Failure> {
     let (unit, started) = (role.unit(), Instant::now());
     let failed = |exit, why: &str| {
@@ -49,8 +49,8 @@ pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Resu
     Ok(())
 }
 
-/// Membership of the group `disk` would give the server every disk, the system's too. A disk that cannot be handed over is no reason
-/// to keep the others from serving, and the daemon itself reports a configuration that it cannot read.
+/// Makes the service's user the owner of the configured raw disks; the group `disk` would grant every disk, including
+/// the system's. A failure for one disk is only reported, so that the others still serve.
 pub(super) fn grant_disks() -> Result<(), Failure> {
     let account = Account::find()?;
     for path in Settings::read(Role::Sds.word(), &Role::Sds.system_config())?.devices() {
@@ -65,7 +65,8 @@ pub(super) fn grant_disks() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Raw disks are left out: a server starts without one that has failed.
+/// Prints a drop-in with the daemon's required mounts. Raw disks are left out: a server starts without one that has
+/// failed.
 pub(super) fn print_mounts(role: Role) -> Result<(), Failure> {
     let settings = Settings::read(role.word(), &role.system_config())?;
     let paths = settings.data_dir().into_iter().chain(settings.tls_dir().map(Path::to_owned)).chain(settings.devices());

@@ -1,4 +1,4 @@
-//! One row of each list: what the cluster says of a thing, in the order of the list's columns.
+//! Converts cluster objects to table rows, in the order of each list's columns.
 
 use std::collections::HashMap;
 
@@ -24,7 +24,7 @@ fn bytes_if_known(bytes: Option<u64>) -> Cell {
     bytes.map_or_else(|| Cell::Text(String::new()), Cell::Bytes)
 }
 
-/// A link to the page of something that people named.
+/// Returns a link to a named object's page.
 fn link(list: List, name: &str) -> Cell {
     Cell::Link(name.to_owned(), format!("{}/{}", list.path(), super::encoded(name)))
 }
@@ -48,7 +48,7 @@ fn pool_name(id: u32, known: &Reading) -> Cell {
     )
 }
 
-/// The name of each client by its number. Mappings are many, so it is made once for all of them.
+/// Maps client ids to names. Built once per list, because mappings are many.
 pub(super) fn names_of_clients(known: &Reading) -> HashMap<u32, &str> {
     known.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.id, sdc.name.as_str())).collect()
 }
@@ -108,12 +108,12 @@ pub(super) fn of_pool(row: &PoolRow) -> Option<Vec<Cell>> {
     ])
 }
 
-/// One word for a server: what people did to it first, then what happened to it.
+/// Returns a server's state in one word; maintenance takes precedence over failure.
 pub(super) fn server_state(row: &SdsRow) -> &str {
     match &row.sds {
         Some(sds) if sds.maintenance_since_ms.is_some() => "maintenance",
         Some(sds) if !sds.alive && row.status != "NEVER-SEEN" => "lost",
-        // As the command line says it: one disk that is being emptied is that disk's matter.
+        // As on the command line, a server is draining only if all its devices are.
         _ if !row.devices.is_empty() && row.devices.iter().all(|device| device.draining_since_ms.is_some()) => {
             "draining"
         }
@@ -223,7 +223,7 @@ pub(super) fn of_member(member: &ClusterMember) -> Vec<Cell> {
     ]
 }
 
-/// As people write it.
+/// Returns the role's name as users write it.
 pub(super) const fn role_word(role: UserRole) -> &'static str {
     match Role::from_message(role) {
         Some(role) => role.word(),
@@ -254,7 +254,7 @@ pub(super) fn of_key(key: &KeyRow) -> Vec<Cell> {
     ]
 }
 
-/// The name of the server that each device is in. Groups are many, so it is made once for all of them.
+/// Maps device ids to server names. Built once per list, because placement groups are many.
 pub(super) fn servers_of_devices(known: &Reading) -> HashMap<u32, &str> {
     let servers = known.servers.iter().filter_map(|row| Some((row.sds.as_ref()?.name.as_str(), &row.devices)));
     servers.flat_map(|(name, devices)| devices.iter().map(move |device| (device.id, name))).collect()
@@ -288,7 +288,7 @@ pub(super) fn of_limit(limit: &Limit) -> Vec<Cell> {
     vec![Cell::Text(limit.name.clone()), used, most, Cell::Text(limit.object.clone())]
 }
 
-/// Log time is not the wall clock, so a page shows how long a token still lives.
+/// Builds a token's row. Expiry is in Raft log time, not wall-clock time, so the remaining lifetime is shown.
 pub(super) fn of_token(token: &TokenRow, now_log_ms: u64, known: &Reading) -> Vec<Cell> {
     let used = token.r#use.unwrap_or_default();
     vec![
@@ -306,7 +306,7 @@ pub(super) fn of_token(token: &TokenRow, now_log_ms: u64, known: &Reading) -> Ve
 
 pub(super) fn of_refused(row: &BadTokensRow, now_log_ms: u64, known: &Reading) -> Vec<Cell> {
     let refused = row.refused.clone().unwrap_or_default();
-    // Those that were not told apart have neither client nor address.
+    // The aggregate row of unattributed refusals has neither client nor address.
     let client = if refused.address.is_empty() { String::new() } else { client_name(refused.sdc_id, known) };
     vec![
         Cell::Text(client),

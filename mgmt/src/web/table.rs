@@ -1,5 +1,5 @@
-//! Every list of the console: one definition gives the page, its JSON and its CSV, so that none of them has less than another.
-//! Filtered, sorted and paged by its address. Pure.
+//! Tables: one definition renders HTML, JSON and CSV, so that all have the same content. Query parameters control
+//! filtering, sorting and paging. Pure.
 
 use std::cmp::Ordering;
 
@@ -10,26 +10,25 @@ use serde_json::{Map, Value, json};
 use super::encoded;
 use crate::show;
 
-/// On one page.
 const ROWS_PER_PAGE: usize = 100;
-/// In one cell of a page. A volume may be mapped to a thousand clients.
+/// Maximum names shown in an HTML cell. A volume may be mapped to a thousand clients.
 const MOST_NAMES: usize = 5;
 
-/// What stands in a cell. Files get the value, pages its picture.
+/// A table cell. JSON and CSV get the raw value, HTML a formatted one.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Cell {
     Text(String),
-    /// A name with its page.
+    /// A name and the URL of its page.
     Link(String, String),
-    /// One of a few words, with how good it is.
+    /// A state and its severity.
     State(String, Tone),
-    /// Of several things. A page has the first few, a file all of them.
+    /// A list of names. HTML shows the first few, JSON and CSV all.
     Names(Vec<String>),
     Number(u64),
     Bytes(u64),
-    /// The most that is allowed, and as a page writes it; 0 is no limit.
+    /// A limit and its display text; 0 is unlimited.
     Limit(u64, String),
-    /// A part of a whole, both in bytes.
+    /// Used and total bytes.
     Fill(u64, u64),
     /// Milliseconds since 1970; 0 is never.
     Time(u64),
@@ -37,7 +36,7 @@ pub(crate) enum Cell {
     Duration(Option<u64>),
 }
 
-/// How good a state is. Always beside a word: not everybody sees colours.
+/// The severity that colours a state. Always shown with text, for colour-blind users.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Tone {
     Good,
@@ -58,7 +57,7 @@ impl Tone {
         }
     }
 
-    /// Of the words of the cluster.
+    /// Classifies a state reported by the cluster.
     pub(crate) fn of(word: &str) -> Self {
         match word {
             "ok" | "up" | "alive" | "in use" | "ACTIVE" | "leader" | "follower" | "done" | "resolved"
@@ -71,7 +70,7 @@ impl Tone {
     }
 }
 
-/// What the address says about a table.
+/// A table's query parameters: filter, sort order, page and format.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Query {
@@ -96,10 +95,10 @@ impl Query {
     }
 }
 
-/// A column: its name in files and addresses, and its title.
+/// A column's key (in JSON, CSV and URLs) and its title.
 pub(crate) type Column = (&'static str, &'static str);
 
-/// A list.
+/// The columns and rows of a list.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
     pub(crate) columns: &'static [Column],
@@ -109,7 +108,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// The rows that the query asks for, in its order; all pages of them.
+    /// Filters and sorts the rows by `query`, without paging.
     pub(crate) fn arranged(mut self, query: &Query) -> Self {
         let wanted = query.q.to_lowercase();
         if !wanted.is_empty() {
@@ -141,7 +140,8 @@ impl Table {
         text
     }
 
-    /// One page of an arranged table, with what leads to the others. `api` is where its files are.
+    /// Renders one page of a filtered and sorted table, with paging links. `api` is the path of its JSON and CSV
+    /// exports.
     pub(crate) fn markup(&self, query: &Query, api: &str) -> Markup {
         let pages = self.rows.len().div_ceil(ROWS_PER_PAGE).max(1);
         let page = query.page().min(pages);
@@ -228,7 +228,7 @@ impl Cell {
         html! { td class=(class) { (self.inside()) } }
     }
 
-    /// As it stands in a page.
+    /// Renders the cell's content as HTML.
     pub(crate) fn inside(&self) -> Markup {
         html! {
             @match self {
@@ -253,13 +253,13 @@ impl Cell {
     }
 }
 
-/// A moment; the browser shows it in its own time zone.
+/// Renders a timestamp, which the browser shows in its own time zone.
 pub(crate) fn time(ms: u64) -> Markup {
     let text = show::time(ms);
     html! { time datetime=(text) { (text.get(..19).unwrap_or(&text).replace('T', " ")) " UTC" } }
 }
 
-/// How full something is.
+/// Renders a utilisation bar.
 pub(crate) fn bar(part: u64, whole: u64) -> Markup {
     let percent = show::percent(part, whole);
     html! { meter min="0" max="100" low="80" high="90" optimum="0" value=(percent) aria-label="used" { (percent) " %" } }

@@ -1,5 +1,5 @@
-//! What every process of the cluster tells of itself, here beside the pages for people: `/health` and `/metrics`. Both are for
-//! probes and scrapers, which log in nowhere, so there is nothing in them about the cluster but its id.
+//! The console's `/health` and `/metrics` endpoints. Probes and scrapers do not authenticate, so these expose nothing
+//! about the cluster but its id.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use pflex_common::telemetry::pages::{Answer, Health};
 use super::App;
 use crate::{cluster::View, show};
 
-/// Whether the console itself is well. It says how the cluster is, and that is nothing to restart it for: it is needed just then.
+/// Returns the console's own health. An unresponsive cluster is reported but does not fail the check: the console is
+/// needed most during an outage.
 pub(crate) fn health(view: &View, database: bool) -> Health {
     let silent_ms = view.silent_ms(show::now_ms());
     let cluster = match (silent_ms, &view.reading) {

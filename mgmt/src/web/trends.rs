@@ -11,7 +11,7 @@ use crate::{
     show,
 };
 
-/// What one metric was; a database that fails shows as a chart without lines.
+/// Returns a metric's history; a database error is logged and yields an empty chart.
 pub(super) async fn points(app: &App, metric: Metric, range_s: u64) -> Vec<Point> {
     let since_s = (show::now_ms() / 1_000).saturating_sub(range_s);
     app.store.points(tier_for(range_s), metric, since_s).await.unwrap_or_else(|error| {

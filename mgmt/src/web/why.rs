@@ -1,4 +1,4 @@
-//! Why something is as it is, in the cluster's own words, and the way there from wherever something is named.
+//! The "Why" page, which shows the cluster's explanation of an object's state, and links to it.
 
 use std::sync::Arc;
 
@@ -21,19 +21,19 @@ use crate::{
     login::Viewer,
 };
 
-/// On one page: a cluster that has lost a data centre has a cause for each server.
+/// Maximum causes shown: a cluster that has lost a data centre has one for each server.
 const MOST_CAUSES: usize = 500;
-/// What the cluster explains, by the first word of its name.
+/// The object kinds that the cluster can explain.
 const KINDS: [&str; 10] = ["volume", "pool", "sds", "sdc", "domain", "fault-set", "device", "pg", "mdm", "mgmt"];
 
-/// Where an object is explained that the cluster or an alert named; none for what it has no explanation of, such as a user.
+/// Returns the URL of an object's explanation; `None` for kinds without one, such as a user.
 pub(super) fn address(object: &str) -> Option<String> {
     let (kind, name) = object.split_once(' ').unwrap_or((object, ""));
     let asked = match kind {
         "cluster" if name.is_empty() => object,
-        // Named with its server, and known by its number alone.
+        // A device is displayed with its server but looked up by id alone.
         "device" => object.split(" of ").next()?,
-        // By its number it is a member of the quorum, which has no name.
+        // A numeric MDM name is a Raft member id, which has no explanation.
         "mdm" if name.parse::<u64>().is_ok() => return None,
         _ if KINDS.contains(&kind) && !name.is_empty() => object,
         _ => return None,
@@ -41,7 +41,7 @@ pub(super) fn address(object: &str) -> Option<String> {
     Some(format!("/why?object={}", encoded(asked)))
 }
 
-/// The name, with the way to its explanation.
+/// Renders an object's name, linked to its explanation.
 pub(super) fn named(object: &str) -> Markup {
     html! { @match address(object) { Some(address) => a href=(address) { (object) }, None => (object) } }
 }
@@ -52,7 +52,7 @@ pub(super) struct Object {
     pub(super) object: String,
 }
 
-/// Why something is as it is.
+/// Serves the "Why" page.
 pub(super) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(asked): Query<Object>) -> Response {
     let object = if asked.object.trim().is_empty() { "cluster" } else { asked.object.trim() };
     let answer = explained(&viewer, object).await;
@@ -68,7 +68,7 @@ pub(super) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(aske
     layout::page(&app, &viewer, Page { title: "Why", at: "/why", body })
 }
 
-/// What the cluster says of an object.
+/// Fetches and renders the cluster's explanation of an object.
 pub(super) async fn explained(viewer: &Viewer, object: &str) -> Result<Markup, MdmError> {
     let request = WhyRequest { stale: false, object: object.to_owned() };
     let explanations = ask!(viewer.caller, InsightClient.why(request))?.explanations;

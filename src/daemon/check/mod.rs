@@ -19,7 +19,7 @@ pub(super) use problem::typed;
 pub(super) use source::Source;
 pub(crate) use warnings::unreachable_name;
 
-/// All that is wrong with `text`, the content of `path`. Returns the role too, which is guessed if none is given.
+/// Returns all problems in `text`, the content of `path`, and the role, which is guessed if none is given.
 pub(crate) fn check(path: &Path, text: &str, role: Option<Role>) -> (Option<Role>, Vec<Problem>) {
     let table = match text.parse::<Table>() {
         Ok(table) => table,
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(file.device[0].size_bytes, 2 << 30);
     }
 
-    /// Also with every setting that they show as a comment.
+    /// Also checks each example with all its commented-out settings enabled.
     #[test]
     fn the_examples_of_the_package_are_valid() {
         for (role, text) in [

@@ -1,6 +1,6 @@
-//! One thing that is wrong with a configuration: where, what, and what would be right. Pure.
+//! A configuration problem: its location, description and fix. Pure.
 //!
-//! The TOML parser and serde speak of Rust's types. Their messages are put into the words of somebody who edits the file.
+//! Messages of the TOML parser and serde refer to Rust types, so they are reworded for the person editing the file.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use super::Source;
 use crate::{daemon::settings::OF_ALL, error::one_line};
 
-/// A file with more mistakes than this is of another kind.
+/// Maximum problems reported; a file with more is probably the wrong file.
 const MOST_PROBLEMS: usize = 20;
 /// The Jaro-Winkler similarity from which an unknown key counts as a typing error.
 const SIMILAR: f64 = 0.8;
@@ -22,7 +22,7 @@ pub(crate) struct Problem {
     /// Like `device[1].path`; empty if it concerns the whole file.
     pub(crate) key: String,
     pub(crate) what: String,
-    /// A daemon may run with it, or the file may be meant for another host.
+    /// Not fatal: the daemon can run anyway, or the file may be meant for another host.
     pub(crate) is_warning: bool,
 }
 
@@ -31,13 +31,13 @@ impl Problem {
         Self { line: source.line(key), key: key.to_owned(), what: what.into(), is_warning: false }
     }
 
-    /// From the message with which a component refuses its configuration.
+    /// Builds a problem from a component's validation error.
     pub(in crate::daemon) fn refusal(source: &Source, why: impl fmt::Display) -> Self {
         let what = why.to_string();
         Self::at(source, source.subject_of(&what).unwrap_or_default(), what)
     }
 
-    /// The text is not TOML.
+    /// Builds a problem from a TOML syntax error.
     pub(in crate::daemon) fn syntax(text: &str, error: &toml::de::Error) -> Self {
         let at = error.span().map_or(0, |span| span.start);
         let line = text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
@@ -79,7 +79,7 @@ pub(in crate::daemon) fn typed<T: DeserializeOwned>(table: &Table, source: &Sour
         let (path, message) = (error.path().iter().collect::<Vec<_>>(), error.inner().message());
         let key = if path.is_empty() { String::new() } else { error.path().to_string() };
         if let Some(missing) = message.strip_prefix("missing field ") {
-            // After other problems it may be the key that was taken out, or misspelt.
+            // After other problems, the missing key may be one that was removed here or misspelt.
             if problems.is_empty() {
                 problems.push(Problem::at(source, &key, format!("{missing} is missing and has no default; add it")));
             }

@@ -1,4 +1,4 @@
-//! Which line of a configuration each key stands on. Pure.
+//! Maps configuration keys to line numbers. Pure.
 
 use toml::de::{DeTable, DeValue};
 
@@ -8,7 +8,7 @@ struct Entry {
     /// Like `device[1].path`.
     key: String,
     line: usize,
-    /// Of a string or an integer.
+    /// The value, if it is a string or an integer.
     value: Option<String>,
 }
 
@@ -30,7 +30,7 @@ impl Source {
         source
     }
 
-    /// The top-level `key` was overridden, so its lines explain nothing any more.
+    /// Drops the entries of a top-level `key` that was overridden, whose lines are irrelevant.
     pub(in crate::daemon) fn forget(&mut self, key: &str) {
         self.0.retain(|entry| entry.key.split(['.', '[']).next() != Some(key));
     }

@@ -1,4 +1,4 @@
-//! What a daemon accepts in its configuration and yet is probably a mistake on this host.
+//! Warnings about settings that are valid but probably a mistake on this host.
 
 use std::{collections::BTreeMap, fs, net::ToSocketAddrs as _, path::Path};
 
