@@ -1,9 +1,8 @@
-//! Who calls, and whether they may: asked before each request, by the table in `pflex_proto::roles`.
+//! Authenticates and authorizes each request, using the table in `pflex_proto::roles`.
 //!
-//! An open cluster takes whoever reaches it for an administrator. A closed one takes requests from those it knows: by a token
-//! in the call's metadata, by a certificate of the cluster's authority, or because the connection comes from the same host and
-//! belongs to the user who runs this member.
-//! A token counts in an open cluster, too: who shows one may do what its role may.
+//! An open cluster treats every caller as an administrator. A closed cluster authenticates a caller by a token in the
+//! request metadata, by a certificate from the cluster CA, or as the local user who runs this MDM. A token also applies
+//! in an open cluster: the caller is limited to the token's role.
 
 use pflex_common::{
     certificate::{Member, Part},
@@ -28,52 +27,53 @@ use crate::state::{
 };
 
 tokio::task_local! {
-    /// Who sent the running request.
+    /// The caller of the current request.
     static CALLER: Caller;
 }
 
-/// Who sent a request.
+/// The sender of a request.
 #[derive(Clone, Debug)]
 pub(super) struct Caller {
     pub(super) who: Who,
-    /// From where, for the audit.
+    /// The caller's address, for the audit log.
     pub(super) from: String,
 }
 
-/// How far a caller is known.
+/// How a caller was authenticated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Who {
-    /// The cluster is open, and takes everybody for an administrator.
+    /// Any caller of an open cluster; treated as an administrator.
     Anybody,
-    /// The user who runs this member, or root, on this host; or a process with a certificate of the cluster's authority.
+    /// Root or the user who runs this MDM, on this host; or a process with a CA-signed certificate that names no
+    /// component.
     Host,
-    /// A process with a certificate that names it, which may do what such a process does.
+    /// A cluster component identified by its certificate. It may call the methods meant for its kind.
     Process {
-        /// Whom the certificate names.
+        /// The identity in the certificate.
         member: Member,
-        /// As the audit calls it.
+        /// The component's name in the audit log.
         name: String,
-        /// What it may do besides what such processes do.
+        /// The role granted in addition to the component's own methods.
         role: Role,
     },
-    /// By a token.
+    /// Authenticated by a bearer token.
     Known(Known),
-    /// Only for methods by which one becomes known.
+    /// Unauthenticated; may call only methods that need no authentication, such as login and join.
     Stranger,
 }
 
 impl Caller {
-    /// Who sent the running request; whoever proposes by itself is the member.
+    /// Returns the caller of the current request. Outside a request, the caller is this MDM itself.
     pub(super) fn of_request() -> Self {
         CALLER.try_with(Clone::clone).unwrap_or_else(|_| Self { who: Who::Host, from: String::new() })
     }
 
-    /// Runs a request as this caller's.
+    /// Runs `request` with `self` as its caller.
     pub(super) async fn scope<T>(self, request: impl Future<Output = T>) -> T {
         CALLER.scope(self, request).await
     }
 
-    /// What the caller may do; none: nothing.
+    /// Returns the caller's role, or `None` if the caller is unauthenticated.
     pub(super) const fn role(&self) -> Option<Role> {
         match &self.who {
             Who::Anybody | Who::Host => Some(Role::Admin),
@@ -83,8 +83,8 @@ impl Caller {
         }
     }
 
-    /// Whether it is a process that such a method is for. Of those that no certificate names is only known that they are of the
-    /// cluster, or that it is open.
+    /// Returns whether the caller is the kind of component that `need` requires. Without an identity in a certificate
+    /// the kind is unknown, so a trusted host or any caller of an open cluster passes.
     fn is_process(&self, need: Need) -> bool {
         match (&self.who, need) {
             (Who::Known(_) | Who::Stranger, _) => false,
@@ -94,7 +94,7 @@ impl Caller {
         }
     }
 
-    /// The user who logged in; none: nobody had to.
+    /// Returns the logged-in user, or `None` if the caller is not authenticated as a user.
     pub(super) fn user(&self) -> Option<UserId> {
         match &self.who {
             Who::Known(known) => known.user,
@@ -102,8 +102,8 @@ impl Caller {
         }
     }
 
-    /// For whom the logins and keys that it makes are: a user, or nobody but the owner of the cluster, who may do everything.
-    /// So a process that may do less makes none.
+    /// Returns the user who will own the logins and API keys that this caller creates. `None` means the cluster owner,
+    /// who has full rights, so a caller with neither a user nor the admin role is refused.
     pub(super) fn makes_for(&self) -> Result<Option<UserId>, Status> {
         match self.user() {
             None if self.role() != Some(Role::Admin) => Err(status::status(
@@ -114,7 +114,7 @@ impl Caller {
         }
     }
 
-    /// By which token it is known, if it is.
+    /// Returns the credential of the caller's bearer token, if one was presented.
     pub(super) const fn credential(&self) -> Option<CredentialId> {
         match &self.who {
             Who::Known(known) => Some(known.credential),
@@ -122,7 +122,7 @@ impl Caller {
         }
     }
 
-    /// As the audit calls them: `claimed` is what the caller says of itself.
+    /// Returns the caller's name for the audit log. `claimed` is the caller's unverified description of itself.
     pub(super) fn name(&self, claimed: String) -> String {
         match &self.who {
             Who::Known(known) if claimed.is_empty() => format!("{} from {}", known.name, self.from),
@@ -134,9 +134,9 @@ impl Caller {
 }
 
 impl Api {
-    /// Who calls this method, if they may.
+    /// Authenticates the caller and checks that it may call the method at `path`.
     pub(super) fn admit(&self, path: &str, headers: &HeaderMap, extensions: &Extensions) -> Result<Caller, Status> {
-        // A method that does not exist is refused by its service, in gRPC's own words.
+        // An unknown method passes here; its service rejects it with the standard gRPC error.
         let need = roles::need(path).unwrap_or(Need::Nothing);
         let peer = extensions.get::<Peer>();
         let from = address_word(peer);
@@ -149,16 +149,16 @@ impl Api {
         let who = match headers.get(AUTHORIZATION) {
             Some(value) => match self.by_token(value.to_str().unwrap_or_default()) {
                 Ok(known) => Who::Known(known),
-                // Whose token has ended may well log in again.
+                // A caller with an expired token must still be able to log in again.
                 Err(_) if need == Need::Nothing => Who::Stranger,
                 Err(refusal) => return Err(self.refuse(&from, refusal)),
             },
-            // Even an open cluster does not take back by itself whom an administrator has removed.
+            // Even an open cluster does not automatically readmit an MDM that an administrator removed.
             None if self.look(|state| !state.is_closed() && !was_removed(state, peer)) => Who::Anybody,
             None => match peer.and_then(Peer::member) {
                 Some(member) => match self.process(member, path) {
                     Some(process) => process,
-                    // This member may be behind, and the process may have joined a moment ago.
+                    // This MDM's state may lag, and the process may have only just joined.
                     None if self.leading_and_caught_up().is_err() => return Err(self.not_leader()),
                     None => Who::Stranger,
                 },
@@ -171,7 +171,8 @@ impl Api {
             (Need::Nothing, _) => Ok(caller),
             (Need::Component | Need::Server | Need::Client, Some(_)) if caller.is_process(need) => Ok(caller),
             (Need::Role(needed), Some(role)) if role >= needed => Ok(caller),
-            // Not a final refusal, which would end the process: a catalog may still bring it back.
+            // A retryable error, because a final one would stop the process, and a catalog may still restore its
+            // registration.
             (_, None) if peer.and_then(Peer::member).is_some() && self.look(State::is_recovering) => {
                 let what = "the restored cluster does not know this certificate yet; it is waiting for its servers";
                 Err(status::status(Reason::Precondition, what))
@@ -203,15 +204,16 @@ impl Api {
         }
     }
 
-    /// A process that its certificate names; none: it was removed, and what it has is worth nothing any more.
+    /// Resolves a certificate's identity to a component. Returns `None` if the component was removed, which revokes the
+    /// certificate.
     fn process(&self, member: &Member, path: &str) -> Option<Who> {
-        // S19: a server that was added after the backup introduces itself with its catalog, and can do nothing else.
+        // S19: a server that was added after the backup may only report its catalog.
         let newer_server =
             |state: &State| state.name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
         let name = self.look(|state| state.part_name(member.part, member.id).or_else(|| newer_server(state)))?;
         let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
         let role = match member.part {
-            // One that joined with a token asks to be taken in, and until then for nothing else.
+            // An MDM that joined with a token has the admin role only for `AddNode` until it is a Raft member.
             Part::Mdm if path.ends_with("Cluster/AddNode") || is_member() => Role::Admin,
             Part::Mdm | Part::Sds | Part::Sdc | Part::Mgmt => Role::Monitor,
         };
@@ -224,26 +226,26 @@ impl Api {
         let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
         match self.look(|state| state.known(id, hash, now)) {
             Ok(known) if !self.has_expired_by_wall_clock(&bearer) => Ok(known),
-            // Only the leader's clock counts: it dated the token.
+            // Only the leader's wall clock decides expiry, because the leader dated the token.
             Ok(_) if self.leading().is_err() => Err(self.not_leader()),
             Ok(_) => Err(wrong(flaw_words(BearerFlaw::Expired))),
-            // This member may be behind.
+            // This MDM's state may lag.
             Err(BearerFlaw::Unknown) if self.leading_and_caught_up().is_err() => Err(self.not_leader()),
             Err(flaw) => Err(wrong(flaw_words(flaw))),
         }
     }
 
-    /// For a token whose hash has matched.
+    /// Returns whether the token has expired by the wall clock. The caller must have verified its hash.
     pub(super) fn has_expired_by_wall_clock(&self, bearer: &Bearer) -> bool {
         is_past(self.look(|state| state.credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
     }
 
-    /// Notes somebody who did not get as far as a request.
+    /// Records, for the audit log, a connection that was refused before its first request.
     pub(crate) fn refused_connection(&self, peer: &Peer, why: &str) {
         self.refusals().note(&address_word(Some(peer)), why);
     }
 
-    /// Notes a refusal for the audit, and returns it.
+    /// Records an authentication or authorization failure for the audit log, and returns `refusal` unchanged.
     pub(super) fn refuse(&self, who: &str, refusal: Status) -> Status {
         if matches!(status::reason(&refusal), Some(Reason::NotLoggedIn | Reason::NotAllowed)) {
             self.refusals().note(who, refusal.message());
@@ -251,7 +253,7 @@ impl Api {
         refusal
     }
 
-    /// A session belongs to who opened it, or its name in the audit could be borrowed.
+    /// Refuses a request in another user's session, which would be audited under that user's name.
     pub(super) fn owns_session(&self, request: Option<RequestId>) -> Result<(), Status> {
         let Some(id) = request.filter(|id| id.client_id != 0) else { return Ok(()) };
         let caller = Caller::of_request();

@@ -1,4 +1,4 @@
-//! A backup on its way to a client: a thread reads the rows, the stream's window holds it back.
+//! Streams a metadata backup to a client. A blocking thread reads the rows, throttled by the stream's flow control.
 
 use std::io::{self, Write};
 
@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::{Api, error};
 
-/// Parts on their way to one client.
+/// The maximum number of backup parts queued for one client.
 const IN_FLIGHT: usize = 4;
 /// Bytes of one part.
 const PART_BYTES: usize = 256 << 10;
@@ -19,8 +19,8 @@ const PART_BYTES: usize = 256 << 10;
 pub(super) type Parts = ReceiverStream<Result<BackupPart, Status>>;
 
 impl Api {
-    /// Everything acknowledged before the call, and perhaps a little more, as of one moment. If a `stale` one will do, it is what
-    /// this member has applied.
+    /// Streams a point-in-time backup that includes everything acknowledged before the call. With `stale`, it has only
+    /// what this MDM has applied.
     pub(super) async fn back_up(&self, stale: bool) -> Result<Parts, Status> {
         if !stale {
             self.group().read_barrier().await.map_err(error::from_read)?;
@@ -34,7 +34,7 @@ impl Api {
             let to = Sending { sender: sender.clone(), part: Vec::with_capacity(PART_BYTES) };
             match group.back_up(to, wall_ms()) {
                 Ok(rows) => tracing::info!(rows, "a backup was made"),
-                // The client sees the error, or is gone.
+                // The send fails only if the client has disconnected.
                 Err(error) => {
                     tracing::warn!("a backup failed: {error}");
                     drop(sender.blocking_send(Err(status::status(Reason::Internal, format!("backup: {error}")))));
@@ -44,7 +44,7 @@ impl Api {
         Ok(ReceiverStream::new(parts))
     }
 
-    /// Builds a snapshot of this member's state.
+    /// Builds a Raft snapshot of this MDM's state.
     pub(super) async fn build_snapshot(&self) -> Result<SnapshotReply, Status> {
         self.leading()?;
         if let Some(why) = self.group().disk_space().await.and_then(|space| space.snapshot_refusal()) {
@@ -58,7 +58,7 @@ impl Api {
     }
 }
 
-/// Collects what is written into parts.
+/// A writer that buffers the backup and sends it in parts of about `PART_BYTES`.
 struct Sending {
     sender: mpsc::Sender<Result<BackupPart, Status>>,
     part: Vec<u8>,

@@ -1,4 +1,4 @@
-//! How the cluster does, with reasons, and handing leadership over.
+//! The `Cluster` service: health status with reasons, leadership transfer, membership changes and backups.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,11 +24,12 @@ use crate::{
     },
 };
 
-/// A member without a sign of a majority for longer says so. Above the second that an election takes.
+/// An MDM without contact to a quorum for this long is reported in the status. Longer than an election, which takes
+/// about 1 s.
 const MAX_SILENCE: Duration = Duration::from_millis(2_500);
-/// What a client waits for an earlier change of the members.
+/// The client's retry delay while an earlier membership change is in progress.
 pub(super) const BUSY_RETRY_MS: u64 = 100;
-/// One message and one election.
+/// The timeout of a leadership transfer, which takes one message and one election.
 const HAND_OVER: Duration = Duration::from_secs(3);
 
 #[tonic::async_trait]
@@ -63,7 +64,7 @@ impl Cluster for Api {
         match self.group().standing() {
             Standing::Member if silence < MAX_SILENCE => {}
             Standing::Member => {
-                // It remembers who led last; whether anybody does now it cannot know.
+                // Without a quorum this MDM knows only the last leader, not whether there is one now.
                 answer.leader = 0;
                 let why =
                     format!("it has known of no working majority for {} s; all it shows may be old", silence.as_secs());
@@ -104,7 +105,8 @@ impl Cluster for Api {
             }
             id => return Err(status::status(Reason::NotFound, format!("mdm {id}: it is not a member"))),
         };
-        // A leader that asks somebody who is not there takes no writes until the next election.
+        // After starting a transfer to an unreachable member, the leader would accept no writes until the next
+        // election.
         if !membership::listening(group.members.iter().filter(|(id, _)| **id == to), group.id).await[&to] {
             let what = format!("mdm {to}: it cannot be reached; `cluster status` shows who can");
             return Err(status::status(Reason::Precondition, what));
@@ -180,8 +182,8 @@ impl Cluster for Api {
 }
 
 impl Api {
-    /// How the cluster does, as far as this member can tell without asking anybody: the others are judged by when they
-    /// answered it last, which only a leader knows.
+    /// Returns the cluster status from local state, without network calls. Other MDMs are assessed by the time of their
+    /// last Raft response, which only the leader knows.
     pub(crate) fn known_status(&self) -> ClusterStatus {
         let (facts, heard) = (self.device_facts(), self.heard());
         let mut answer = self.look(|state| totals(state, &facts, &heard));
@@ -203,11 +205,12 @@ impl Api {
     }
 }
 
-/// A change goes on when its caller does not wait any more: half-way it would leave the group between two sets of voters.
+/// Runs `change` to completion even if the caller disconnects. A cancelled membership change would leave Raft in joint
+/// consensus.
 async fn to_the_end<T: Send + 'static>(
     change: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
-    // Another task would not know that it is a dry run.
+    // The dry-run flag is task-local, so a spawned task would not see it.
     if dry_run::is_active() {
         return change.await.map(Response::new);
     }
@@ -228,7 +231,7 @@ pub(super) fn membership_error(error: MembershipError) -> Status {
     }
 }
 
-/// What it means that a change of the voters is half done.
+/// Describes a joint-consensus configuration for the status.
 fn between(old: &BTreeSet<MdmId>, new: &BTreeSet<MdmId>) -> String {
     let list = |voters: &BTreeSet<MdmId>| voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     format!(
@@ -246,7 +249,7 @@ fn most_advanced(group: &GroupStatus) -> Option<MdmId> {
 
 const UP: &str = "up";
 
-/// Every member, its port tried now.
+/// Lists all Raft members, probing each one's port.
 async fn members(group: &GroupStatus) -> Vec<ClusterMember> {
     let listening = membership::listening(group.members.iter(), group.id).await;
     let votes = |id: &MdmId| group.voters.iter().any(|voters| voters.contains(id));
@@ -260,7 +263,7 @@ async fn members(group: &GroupStatus) -> Vec<ClusterMember> {
                 () if votes(id) => "follower",
                 () => "learner",
             };
-            // Only the leader knows how far the others are.
+            // Only the leader knows the replication progress of other members.
             let matched =
                 if *id == group.id { Some(newest) } else { group.matched.get(id).map(|m| m.map_or(0, |l| l.index)) };
             let addresses = pb::Addresses {
@@ -291,7 +294,7 @@ fn critical(object: String, why: String) -> HealthReason {
     HealthReason { object, severity: "critical".to_owned(), why }
 }
 
-/// What is worth a word and no fault: the cluster is as well as without it.
+/// Builds an informational reason, which does not affect the cluster's health.
 fn notice(object: String, why: String) -> HealthReason {
     HealthReason { object, severity: "info".to_owned(), why }
 }
@@ -306,7 +309,7 @@ fn verdict(reasons: &[HealthReason]) -> &'static str {
     }
 }
 
-/// The part of the status that is in the state.
+/// Computes the part of the status that comes from the replicated state.
 fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> ClusterStatus {
     let mut answer = ClusterStatus { components: convert::components(state, heard), ..ClusterStatus::default() };
     if let Some(cluster) = state.cluster() {
@@ -339,7 +342,7 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
                 });
                 let why = format!("{why}{}", kept_out.unwrap_or_default());
                 answer.reasons.push(match sds.maintenance {
-                    // What its copies are missed for is said of their groups.
+                    // Any loss of redundancy is reported for the affected placement groups.
                     Some(_) => notice(object, format!("in maintenance: {why}")),
                     None => warning(object, why),
                 });
@@ -435,10 +438,10 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
     answer
 }
 
-/// Groups named in one reason.
+/// The maximum number of PGs or devices listed in one health reason.
 const NAMED: usize = 8;
 
-/// S19: what a restored cluster waits for, and what it cannot place.
+/// S19: adds the servers that a restored cluster waits for, and the devices and PGs that it does not know.
 fn recovery(state: &State, answer: &mut ClusterStatus) {
     let awaited = state.awaited_sds();
     let names = awaited.iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone()));

@@ -1,5 +1,5 @@
-//! What every service shares: the group, the soft state of the leader, and the three ways to answer: propose a command,
-//! read with or without a quorum, or refuse.
+//! The context shared by all services: the Raft group, the leader's soft state, and helpers to propose commands, to
+//! read (linearizable or stale) and to refuse requests.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -29,23 +29,24 @@ use crate::{
     state::State,
 };
 
-/// A hand-over is over in this time; an election after a crash takes longer, and then the client had better ask others.
+/// How long a request waits out a leadership transfer. An election after a crash takes longer; the client should then
+/// try other MDMs.
 const HAND_OVER: Duration = Duration::from_millis(300);
-/// A new leader takes requests once a majority has answered its first append; the first pause, which doubles.
+/// The initial backoff, doubled on each retry, while a new leader waits for a quorum to acknowledge its first append.
 const FIRST_ANSWERS: Duration = Duration::from_millis(3);
 
-/// How much a member takes at a time. Beyond it requests are refused, with a word on when to come again; Raft has its own
-/// port and threads and does not notice.
+/// Concurrency limits of one MDM. Excess requests are refused with a retry delay. Raft has its own port and threads and
+/// is not affected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Connections of clients. Every SDS and SDC has one with each member it asks or watches, and needs a file
-    /// descriptor for it.
+    /// Client connections. Every SDS and SDC has one to each MDM that it calls or watches, and each takes a file
+    /// descriptor.
     pub connections: usize,
-    /// Commands on their way through the log: some hundred a sync, and what a client times out on should not be queued
-    /// behind more.
+    /// Raft proposals in flight. One log sync commits a few hundred; a much longer queue would only make clients time
+    /// out.
     pub proposals: usize,
-    /// Reads under way.
+    /// Reads in flight.
     pub reads: usize,
 }
 
@@ -55,7 +56,7 @@ impl Default for Limits {
     }
 }
 
-/// The services of one member. Clones share everything.
+/// The gRPC services of one MDM. Clones share all state.
 #[derive(Clone)]
 pub struct Api(Arc<Inner>);
 
@@ -67,9 +68,9 @@ struct Inner {
     reports: Reports,
     shutdown: Shutdown,
     addresses: Addresses,
-    /// Linearizable reads and long lists under way.
+    /// Limits the reads in flight.
     reads: Semaphore,
-    /// Held while the members are changed: never two changes at once.
+    /// Serializes Raft membership changes.
     changing: tokio::sync::Mutex<()>,
     freezes: Freezes,
     witnesses: Witnesses,
@@ -79,12 +80,12 @@ struct Inner {
     schedules: Schedules,
     guesses: Mutex<Guesses>,
     switch: Mutex<Switch>,
-    /// From which a request that comes again gets the same random numbers; this process's own.
+    /// A per-process key from which secrets are derived, so that a retried request gets the same secret.
     salt: hmac::Key,
 }
 
 impl Api {
-    /// The services of a member of `cluster`, reached by others at `addresses`; its streams end with `shutdown`.
+    /// Creates the services of an MDM of `cluster` that is reachable at `addresses`. Open streams end on `shutdown`.
     pub fn new(
         (cluster, addresses): (ClusterId, Addresses),
         group: RaftGroup,
@@ -142,12 +143,12 @@ impl Api {
         &self.0.liveness
     }
 
-    /// The health reports this member has had as leader.
+    /// Returns the health reports that this MDM has received as leader.
     pub fn reports(&self) -> &Reports {
         &self.0.reports
     }
 
-    /// What this member has heard of components, if it leads.
+    /// Returns the heartbeat and health report data, which is current only on the leader.
     pub(crate) fn heard(&self) -> Heard<'_> {
         let leading = self.0.group.leader().get().leading;
         Heard { reports: &self.0.reports, liveness: &self.0.liveness, now: self.log_time(), leading }
@@ -157,17 +158,17 @@ impl Api {
         &self.0.freezes
     }
 
-    /// Who has followed the cluster further than this member has ever been.
+    /// Returns the callers that have seen more of the cluster's history than this MDM has.
     pub(crate) fn witnesses(&self) -> &Witnesses {
         &self.0.witnesses
     }
 
-    /// Callers that were refused and of whom the audit does not know yet.
+    /// Returns the refused requests that are not yet in the audit log.
     pub(super) fn refusals(&self) -> &Refusals {
         &self.0.refusals
     }
 
-    /// What the servers have said of layers, if this member leads.
+    /// Returns the servers' snapshot barrier streams and layer reports (leader only).
     pub(super) fn servers(&self) -> &Servers {
         &self.0.servers
     }
@@ -180,12 +181,12 @@ impl Api {
         &self.0.temporary_mappings
     }
 
-    /// Who has guessed passwords here.
+    /// Locks this MDM's login throttling state.
     pub(super) fn guesses(&self) -> MutexGuard<'_, Guesses> {
         self.0.guesses.lock().expect("no code panics while it holds this lock")
     }
 
-    /// How far the processes are with their encryption.
+    /// Locks the state of the TLS migration.
     pub(super) fn switch(&self) -> MutexGuard<'_, Switch> {
         self.0.switch.lock().expect("no code panics while it holds this lock")
     }
@@ -198,13 +199,13 @@ impl Api {
         &self.0.shutdown
     }
 
-    /// Log time now, as this member knows it.
+    /// Returns this MDM's current log time.
     pub(crate) fn log_time(&self) -> LogTime {
         self.0.group.log_time()
     }
 
-    /// Has the group execute `body`: once, when the caller gave a request id of its session; else as often as it is
-    /// sent, which only commands that are idempotent or compare-and-set may be.
+    /// Proposes `body` and waits for its result. With a session's request id it is executed exactly once. Without one
+    /// every retry is executed, so the command must be idempotent or compare-and-set.
     pub(crate) async fn propose(&self, request: Option<RequestId>, body: Body) -> Result<(Revision, Answer), Status> {
         self.owns_session(request)?;
         if body.since() > FIRST_VERSION && self.0.group.leader().get().leading {
@@ -224,7 +225,7 @@ impl Api {
             gate::in_time()?;
             match self.0.group.propose(command.clone()).await {
                 Ok(outcome) => break outcome,
-                // Nothing was appended, so it may be tried again.
+                // Nothing was appended to the log, so a retry is safe.
                 Err(ProposeError::NotLeader { leader: None, .. }) => self.elected_here(patience, &mut pause).await?,
                 Err(error) => return Err(error::from_propose(error)),
             }
@@ -237,8 +238,8 @@ impl Api {
         }
     }
 
-    /// As [`propose`](Self::propose), for what an operator asks: that must be in a session, or a lost answer could make
-    /// it happen twice.
+    /// Like [`propose`](Self::propose), but requires a session, so that retrying an operator's request after a lost
+    /// reply cannot execute it twice.
     pub(crate) async fn propose_once(
         &self,
         request: Option<RequestId>,
@@ -254,7 +255,7 @@ impl Api {
         }
     }
 
-    /// Reads the state: linearizable, or as it is on this member.
+    /// Reads the state: linearizably, or from this MDM's local copy if `stale` is set.
     pub(crate) async fn read<T>(&self, stale: bool, f: impl FnOnce(&State) -> T) -> Result<(Revision, T), Status> {
         let Ok(_place) = self.0.reads.try_acquire() else { return Err(error::busy_reading()) };
         if stale {
@@ -271,24 +272,25 @@ impl Api {
         }
     }
 
-    /// The state here, right after a command of this member was applied to it.
+    /// Reads the local state without a read barrier. It includes every command whose proposal through this MDM has
+    /// returned.
     pub(crate) fn look<T>(&self, f: impl FnOnce(&State) -> T) -> T {
         self.0.group.read_stale(f).1
     }
 
-    /// Refuses unless this member leads and a quorum answers it; returns the term.
+    /// Returns the term if this MDM is the leader and in contact with a quorum; otherwise a not-leader error.
     pub(crate) fn leading(&self) -> Result<u64, Status> {
         self.0.group.leads().ok_or_else(|| self.not_leader())
     }
 
-    /// As [`leading`](Self::leading), for a caller that refuses for good what the state lacks. A new leader's state misses the
-    /// last entries of its predecessor until it has applied one of its own.
+    /// Like [`leading`](Self::leading), but also requires an applied entry of the current term: until then a new leader
+    /// may lack its predecessor's last entries. Use it before a final refusal for something missing from the state.
     pub(super) fn leading_and_caught_up(&self) -> Result<(), Status> {
         if self.0.group.has_applied_term(self.leading()?) { Ok(()) } else { Err(self.not_leader()) }
     }
 
-    /// Log time for components to count on from (S20): only the leader's is good, and that one as long as a quorum answers it.
-    /// Taken before that is looked at, so that it was good when it was taken.
+    /// Returns the log time from which components extrapolate (S20). It is valid only on a leader in contact with a
+    /// quorum, so leadership is checked after the clock is read.
     pub(crate) fn stamp(&self, term: u64) -> Result<LogTime, Status> {
         let now = self.log_time();
         if self.leading()? == term { Ok(now) } else { Err(self.not_leader()) }
@@ -300,9 +302,8 @@ impl Api {
         status::not_leader(&LeaderHint { id, address, term: view.term })
     }
 
-    /// For a request that found no leader: waits a moment for one, and returns if that is this member, so that the request
-    /// is tried here again. A hand-over takes some ten milliseconds, and a client that must look for the leader takes longer
-    /// pauses than that.
+    /// Waits until `patience` for a leader. Returns `Ok` if this MDM is elected, so that the request is retried here. A
+    /// leadership transfer takes tens of milliseconds, less than the backoff of a client that searches for the leader.
     async fn elected_here(&self, patience: Instant, pause: &mut Duration) -> Result<(), Status> {
         let me = self.0.group.identity().node;
         let mut leader = self.0.group.leader();
@@ -311,15 +312,15 @@ impl Api {
         if !leading || Instant::now() >= patience {
             return Err(self.not_leader());
         }
-        // It leads, but no quorum has answered it yet. If none does, many wait here: ever more seldom, or they would have
-        // the Raft thread to themselves.
+        // Elected, but not yet acknowledged by a quorum. Many requests may wait here, so back off exponentially to
+        // avoid monopolizing the Raft thread.
         tokio::time::sleep(*pause).await;
         *pause *= 2;
         Ok(())
     }
 
-    /// Refuses a caller that has seen a newer generation of the cluster than this member is of: what was restored since
-    /// must not be undone by an MDM of before (S19).
+    /// Refuses a caller that has seen a newer cluster generation: an MDM from before a restore must not undo that
+    /// restore (S19).
     pub(crate) fn is_not_older(&self, theirs: u64) -> Result<(), Status> {
         let ours = self.0.group.generation().get();
         if ours == 0 || theirs <= ours {
@@ -330,7 +331,7 @@ impl Api {
         Err(status::status(Reason::OlderGeneration, what))
     }
 
-    /// What checks that a caller is of this cluster.
+    /// Returns the interceptor that checks that a caller belongs to this cluster.
     pub(crate) fn guard(&self) -> Guard {
         Guard { cluster: self.0.cluster.to_string(), api: self.clone() }
     }
@@ -344,7 +345,7 @@ fn request_of(id: RequestId) -> Request {
     }
 }
 
-/// Refuses callers that say they are of another cluster, of a newer generation of it, or that they have followed it further.
+/// Refuses callers that claim another cluster id, a newer cluster generation, or history that this MDM lacks.
 #[derive(Clone)]
 pub(crate) struct Guard {
     cluster: String,

@@ -1,4 +1,4 @@
-//! The state's nouns as the messages of `pflex_proto::pb`.
+//! Converts rows of the replicated state to `pflex_proto::pb` messages.
 use pflex_proto::{
     ids::{DeviceId, FaultSetId, LogTime, PoolId, ProcessId, Revision, SdsId, VolumeId},
     pb,
@@ -51,7 +51,8 @@ fn addresses(addresses: &Addresses) -> pb::Addresses {
     pb::Addresses { data, control, management, raft, api, nbd }
 }
 
-/// Tells starts apart without saying the id, by which a process proves to be the registered one.
+/// Returns a hash that distinguishes process starts without revealing the process id, which authenticates the
+/// registered process.
 fn process_mark(process: ProcessId) -> Vec<u8> {
     const BYTES: usize = 8;
     ring::digest::digest(&ring::digest::SHA256, process.as_bytes()).as_ref()[..BYTES].to_vec()
@@ -111,7 +112,7 @@ pub(crate) fn pg(pg: &Pg) -> pb::Pg {
     }
 }
 
-/// A configuration as the outcome of a command has it.
+/// Converts the PG configuration in a command's result.
 pub(crate) fn pg_config(config: &proto::PgConfig) -> pb::Pg {
     let member = |member: &proto::Member| pb::Member {
         device_id: member.device_id,
@@ -125,7 +126,7 @@ pub(crate) fn pg_config(config: &proto::PgConfig) -> pb::Pg {
         in_sync: config.in_sync.iter().map(member).collect(),
         replica_device_ids: config.replica_device_ids.clone(),
         volatility: config.volatility,
-        // Only a primary that serves is told this way, and then it is one no more.
+        // Only an active primary receives this message, and by then the configuration is not a forced one.
         forced: false,
         leaving_device_id: 0,
         fallback_device_ids: Vec::new(),
@@ -188,12 +189,12 @@ pub(crate) fn volume<'a>(
     }
 }
 
-/// A volume with its mappings.
+/// Converts a volume, with its mappings and any open snapshot barrier.
 pub(crate) fn volume_in(state: &State, row: &Volume) -> pb::Volume {
     volume(row, state.mappings_of(row.id), state.open_cut_of(row))
 }
 
-/// The whole map at a revision.
+/// Builds the full cluster map at `revision`.
 pub(crate) fn full_map(state: &State, revision: Revision) -> pb::ClusterMap {
     let (cluster_id, cluster_generation) =
         state.cluster().map(|c| (c.id.as_bytes().to_vec(), c.generation.get())).unwrap_or_default();
@@ -217,7 +218,7 @@ pub(crate) fn full_map(state: &State, revision: Revision) -> pb::ClusterMap {
     }
 }
 
-/// All changes of one revision.
+/// Builds the map update with all changes of one revision.
 pub(crate) fn update(revision: Revision, events: &[MapEvent]) -> pb::MapUpdate {
     let mut update = pb::MapUpdate { revision: revision.get(), ..pb::MapUpdate::default() };
     for event in events {
@@ -230,11 +231,11 @@ pub(crate) fn update(revision: Revision, events: &[MapEvent]) -> pb::MapUpdate {
             MapChange::Sdc(row) => update.sdcs.push(sdc(row)),
             MapChange::Tree(row) => update.trees.push(row.to_message()),
             MapChange::Volume(row, mappings, cut) => update.volumes.push(volume(row, mappings.iter(), *cut)),
-            // Watchers of before know no such kind of object.
+            // A separate field, because older watchers do not know this object kind.
             MapChange::Removed(ObjectRef::Tree(id)) => update.removed_tree_ids.push(id.get()),
             MapChange::Removed(object) => update.removed.extend(removed(*object)),
             MapChange::RecoveryEnded => update.recovery_ended = true,
-            // The feed has its watchers list again.
+            // The map feed makes its watchers fetch the full map again.
             MapChange::CatalogAdopted => {}
         }
     }
@@ -254,7 +255,7 @@ fn removed(object: ObjectRef) -> Option<pb::Removed> {
     Some(pb::Removed { kind: kind.into(), id })
 }
 
-/// ACTIVE, STALE, DOWN, or NEVER-SEEN before the first registration.
+/// Returns ACTIVE, STALE, DOWN, or NEVER-SEEN before the first registration.
 pub(crate) fn status_of(state: &State, component: Component, registered: bool) -> String {
     match state.health_of(component) {
         Some(health) => health.status.to_string(),
@@ -263,13 +264,13 @@ pub(crate) fn status_of(state: &State, component: Component, registered: bool) -
     }
 }
 
-/// What the leader alone knows of components.
+/// The leader's soft state about components: heartbeats and health reports.
 pub(crate) struct Heard<'a> {
     pub(crate) reports: &'a Reports,
     pub(crate) liveness: &'a Liveness,
-    /// Log time now.
+    /// The current log time.
     pub(crate) now: LogTime,
-    /// Whether this member leads: what another one heard once is old.
+    /// Whether this MDM is the leader. On a follower the data is stale.
     pub(crate) leading: bool,
 }
 
@@ -281,7 +282,7 @@ impl Heard<'_> {
     }
 }
 
-/// Everything in the discovery registry.
+/// Lists all components in the discovery registry.
 pub(crate) fn components(state: &State, heard: &Heard<'_>) -> Vec<pb::Component> {
     let sds = state.all_sds().map(|sds| sds_component(state, heard, sds));
     let sdcs = state.all_sdcs().map(|sdc| sdc_component(state, heard, sdc));
@@ -337,7 +338,7 @@ fn machine(metadata: &NodeMetadata) -> pb::HostInfo {
     pb::HostInfo { host_name, os, kernel, architecture, booted_at_ms, cores, memory_bytes }
 }
 
-/// The command's machine from a request's.
+/// Converts a request's host information to its Raft command form.
 pub(crate) fn command_host(host: pb::HostInfo) -> proto::Host {
     let pb::HostInfo { host_name: name, os, kernel, architecture, booted_at_ms, cores, memory_bytes } = host;
     proto::Host { name, os, kernel, architecture, booted_at_ms, cores, memory_bytes }
@@ -363,7 +364,7 @@ pub(crate) const fn kind(kind: Kind) -> pb::ComponentKind {
     }
 }
 
-/// The command's addresses from a request's.
+/// Converts a request's addresses to their Raft command form.
 pub(crate) fn command_addresses(addresses: pb::Addresses) -> proto::Addresses {
     let pb::Addresses { data, control, management, raft, api, nbd } = addresses;
     proto::Addresses { data, control, management, raft, api, nbd }

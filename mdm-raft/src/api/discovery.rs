@@ -1,4 +1,4 @@
-//! The registry: components say that they run and where; everybody can ask who there is.
+//! The discovery registry: components register their addresses, and callers list the components.
 
 use std::ops::RangeInclusive;
 
@@ -49,7 +49,7 @@ impl Discovery for Api {
             return Err(status::status(Reason::Precondition, what));
         }
         let follows_layers = request.follows_layers && self.everyone_knows_layers().await;
-        // Both enums number the kinds alike; the state refuses what is none.
+        // Both enums use the same numbers; the state machine rejects an invalid kind.
         let body = Body::RegisterComponent(proto::RegisterComponent {
             kind: request.kind,
             name: request.name,
@@ -106,16 +106,17 @@ impl Discovery for Api {
 }
 
 impl Api {
-    /// Whether an MDM of that name belongs to the group: one that was removed must not come back into the registry.
+    /// Returns whether `name` is a Raft member. A removed MDM must not register again.
     fn is_member_name(&self, name: &str) -> bool {
         self.group().status().members.keys().any(|id| format!("mdm{id}") == name)
     }
 
-    /// Refuses a second server under the name of one that lives: it is a copy of that one, or has its configuration, and would
-    /// take its place with older data. The living one keeps its name. A restart is not kept waiting: the stream of a process
-    /// ends with it, and where a leader has not heard anybody yet, who listens at the same address is its successor.
+    /// Refuses a second server that registers under the name of a live one: it is a clone or has the same
+    /// configuration, and would replace the live server with older data. A restart is not delayed: the old process's
+    /// heartbeat stream ends with it, and a leader that has no heartbeats yet accepts a process at the same address as
+    /// the successor.
     fn is_no_clone(&self, request: &RegisterRequest) -> Result<(), Status> {
-        // The leader alone hears who lives.
+        // Only the leader receives heartbeats.
         self.leading()?;
         let name = request.name.as_str();
         let known = self.look(|state| {
@@ -142,24 +143,25 @@ impl Api {
         Err(status::status(Reason::Precondition, format!("sds {name}: {what}")))
     }
 
-    /// Tells an SDS or SDC its id and cluster and changes nothing. An SDS has no device open yet; registered without
-    /// them it would lose its place in every group, though its copies may be as good as before (S2).
+    /// Returns the id and cluster of an SDS or SDC without changing the state. The SDS has not opened its devices yet;
+    /// registering without them would drop it from every PG although its replicas may be intact (S2).
     async fn introduce(&self, request: &RegisterRequest) -> Result<RegisterReply, Status> {
         let (kind, name) = (request.kind(), request.name.as_str());
         let journals = self.liveness().journals();
         let find = |state: &State| {
             let cluster = state.cluster()?;
             let generation = (cluster.generation.get(), cluster.recovering);
-            // A backup does not know the devices that came after it.
+            // A backup does not know devices that were added after it was taken.
             let unknown = state.device_ids_after_the_backup().map_or((u32::MAX, 0), RangeInclusive::into_inner);
             let count = |registration: &Option<Registration>| registration.as_ref().map_or(0, |r| r.count);
             let known = match kind {
                 ComponentKind::Sds => state.sds_registering_as(name).map(|sds| {
-                    // A server that the backup does not know may have the newest copies of all.
+                    // A server that the backup does not know may hold the newest replicas.
                     let awaited =
                         cluster.recovering || sds.awaited || state.devices_of(sds.id).any(|device| device.awaited);
                     let devices = state.devices_of(sds.id).map(|device| {
-                        // What the leader heard since the last sample, if it is of the life that registered last.
+                        // Use the heartbeat value, newer than the last logged sample, if it is from the registered
+                        // incarnation.
                         let heard = journals.get(&device.id).filter(|(life, _)| *life == device.incarnation);
                         KnownDevice {
                             uuid: device.uuid.as_bytes().to_vec(),
@@ -188,7 +190,7 @@ impl Api {
                 ));
             }
         };
-        // With a quorum: an answer that is too old could miss an SDS that was just created, or name a removed one.
+        // Linearizable: a stale read could miss a newly created SDS or return a removed one.
         let (revision, found) = self.read(false, find).await?;
         let ((cluster_generation, recovering), (removed_below, removed_above), known) =
             found.ok_or_else(error::not_bootstrapped)?;

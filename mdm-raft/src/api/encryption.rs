@@ -1,7 +1,7 @@
-//! How processes on several hosts go over to TLS while they run: what [`switch`](super::switch) decides, as requests.
+//! The RPCs of the online TLS migration; [`switch`](super::switch) makes the decisions.
 //!
-//! Certificates are given here without a token. That gives nothing away: it is done only where access is open, and there everybody
-//! is an administrator, who can make tokens.
+//! Certificates are issued here without a join token. That is safe because it happens only in an open cluster, where
+//! every caller is an administrator and could create a token.
 
 use std::time::Instant;
 
@@ -28,13 +28,13 @@ use super::{
 };
 use crate::{authority::PublicKey, state::State};
 
-/// Processes ask so often when they are on their way,
+/// The poll interval of processes during a migration.
 const MOVING_MS: u64 = 500;
-/// and for each thousand of them so much more seldom.
+/// Added to the poll interval for every thousand processes.
 const MOVING_MS_PER_THOUSAND: u64 = 500;
-/// When somebody may wish something any moment. Shorter than the time after which a process counts as silent.
+/// The poll interval in an open cluster, where a migration may start at any time. Shorter than the silence timeout.
 const IDLE_MS: u64 = 5_000;
-/// When access is closed, and nobody goes anywhere but those who were away.
+/// The poll interval in a closed cluster, where only processes that were offline still migrate.
 const CLOSED_MS: u64 = 60_000;
 
 impl Api {
@@ -47,10 +47,10 @@ impl Api {
         };
         let term = self.leading()?;
         if wish == Some(Wish::On) {
-            // Everybody will need a certificate.
+            // Fail early without a CA: every process will need a certificate.
             self.signer()?;
         }
-        // In a closed cluster nobody is left behind but who was away, and comes after by itself.
+        // In a closed cluster only processes that were offline can lag, and they catch up automatically.
         let is_apart = |state: &State| !state.is_closed() && !state.only_found_elsewhere().is_empty();
         let registered = |state: &State| (self.registered(state), is_apart(state));
         let (_, (mut all, is_apart)) = self.read(false, registered).await?;
@@ -67,10 +67,10 @@ impl Api {
         }
         let heard: Vec<_> = all.iter().map(|(name, process)| (name, process, switch.of(process, now))).collect();
         let stays_behind = |heard: super::switch::Heard| !heard.configured && heard.least < Some(Encryption::Require);
-        // This member requires TLS only since all others use it. Who is silent is not needed any more then.
+        // This MDM requires TLS only once all others use it. From then on silent processes do not matter.
         let needed =
             is_apart && (!identity::is_required() || heard.iter().filter_map(|(_, _, heard)| *heard).any(stays_behind));
-        // A process that was told a step may have taken it, so on the way back the higher stage counts.
+        // A process may already have taken a step that it was sent, so a rollback reports the higher stage.
         let stage = |heard: super::switch::Heard| if wish == Some(Wish::Off) { heard.most } else { heard.least };
         let rows = heard.into_iter().map(|(name, process, heard)| pb::EncryptionRow {
             kind: kind(process).into(),
@@ -102,7 +102,7 @@ impl Api {
             (switch.says(process.clone(), own, request.configured, &leader, now), switch.is_moving(now))
         };
         let certificates = match told {
-            // Only to who has none, so only while somebody wants the cluster to go over.
+            // Issued only to a process without a certificate, and therefore only while a migration is requested.
             Some(_) if is_open && own.is_none() && !request.public_key.is_empty() => {
                 let invalid = || status::status(Reason::Invalid, "the public key is no point of P-256");
                 let key = PublicKey::of(&request.public_key).ok_or_else(invalid)?;
@@ -111,7 +111,7 @@ impl Api {
                         let member = Member { cluster: self.cluster(), part, id };
                         self.certificates(&self.signer()?, &key, member, Vec::new(), address)?
                     }
-                    // It listens to nobody but browsers, and shows others nothing.
+                    // A console serves only browsers and presents no certificate to the cluster.
                     Process::Console(_) => pb::Certificates { authorities: self.trusted(), ..Default::default() },
                 })
             }
@@ -128,11 +128,11 @@ impl Api {
         Ok(pb::FollowReply { encryption: Encryption::to_message(told).into(), certificates, again_ms })
     }
 
-    /// Every process that speaks with others, by the name that people know.
+    /// Lists every MDM, SDS and SDC that takes part in the migration, with its display name.
     fn registered(&self, state: &State) -> Vec<(String, Process)> {
         let members = self.group().status().members;
         let mdms = members.keys().map(|id| (format!("mdm{id}"), Process::Member(Part::Mdm, id.get())));
-        // One that was only added runs nowhere yet.
+        // An SDS that never registered has no process yet.
         let sds = state.all_sds().filter(|sds| sds.registration.is_some());
         let sds = sds.map(|sds| (sds.name.clone(), Process::Member(Part::Sds, sds.id.get().into())));
         let sdcs = state.all_sdcs().filter(|sdc| sdc.registration.is_some());

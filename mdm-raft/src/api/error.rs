@@ -1,4 +1,4 @@
-//! How failures travel: the state's refusals and the group's errors as `pflex_proto::status`.
+//! Converts state machine rejections and Raft errors to `pflex_proto::status`.
 
 use pflex_proto::status::{self, LeaderHint, Reason};
 use tonic::Status;
@@ -8,12 +8,12 @@ use crate::{
     raft::{ProposeError, ReadError, group::LeaderInfo},
 };
 
-/// What a client waits before it asks again when too much is in flight: a few log syncs.
+/// The client's retry delay when too many requests are in flight: a few log syncs.
 const BUSY_RETRY_MS: u64 = 50;
-/// What a client waits for the first command of a new cluster.
+/// The client's retry delay until a new cluster is bootstrapped.
 const BOOTSTRAP_RETRY_MS: u64 = 200;
 
-/// A refused command.
+/// Converts the state machine's rejection of a command.
 pub(super) fn from_refusal(error: &proto::Error) -> Status {
     let message = error.to_string();
     let reason = match error.code() {
@@ -57,12 +57,12 @@ fn not_leader(leader: Option<LeaderInfo>, term: u64) -> Status {
     status::not_leader(&LeaderHint { id, address, term })
 }
 
-/// As many reads as this member takes are under way.
+/// Returns the error for reaching the limit of concurrent reads.
 pub(super) fn busy_reading() -> Status {
     status::overloaded("as many reads as this member takes are under way; retry later", BUSY_RETRY_MS)
 }
 
-/// What the state has no answer to before its first command.
+/// Returns the error for a request that arrives before the cluster's first command.
 pub(super) fn not_bootstrapped() -> Status {
     status::overloaded("the cluster is not bootstrapped yet", BOOTSTRAP_RETRY_MS)
 }
@@ -75,7 +75,7 @@ pub(super) fn not_found(kind: &str, name: &str) -> Status {
     )
 }
 
-/// An answer that does not fit the command: a bug.
+/// Returns the error for a result whose type does not match the command, which is a bug.
 pub(super) fn odd_answer() -> Status {
     status::status(Reason::Internal, "the command was answered with another command's result")
 }

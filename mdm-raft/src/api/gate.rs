@@ -1,8 +1,8 @@
-//! Before a service: who calls, and until when the caller waits. What nobody waits for any more is not proposed, and no request holds its
-//! place for ever, whether its body never comes or its answer.
+//! Middleware in front of every service: authenticates the caller and enforces deadlines. A request past its deadline
+//! is not proposed, and no request holds resources forever, whether its body or its response stalls.
 //!
-//! tonic ends an answer that is late for `grpc-timeout`, but it asks the service first; a request that was late when it
-//! came would be in the log by then.
+//! tonic enforces `grpc-timeout` too, but polls the service first, so a request that arrived late would already be in
+//! the log.
 
 use std::{
     convert::Infallible,
@@ -21,18 +21,19 @@ use tonic::{
 
 use super::{Api, watched::watched};
 
-/// Above the longest step of any request: a snapshot of the largest cluster. Streams are answered at once, and go on.
+/// The request timeout. Longer than the slowest request, a Raft snapshot of the largest cluster. Streams respond at
+/// once and are not limited.
 const LONGEST: Duration = Duration::from_secs(120);
 const TIMEOUT: &str = "grpc-timeout";
 
 tokio::task_local! {
-    /// When the caller of the running request stops waiting, if it said so.
+    /// The deadline of the current request, if the caller set one.
     static DEADLINE: Option<Instant>;
 }
 
-/// Refuses what nobody waits for any more. To be asked last before a command is handed to the log.
+/// Fails if the current request's deadline has passed. Call it immediately before proposing a command.
 pub(super) fn in_time() -> Result<(), Status> {
-    // No request runs where the leader itself proposes.
+    // The task-local is unset for the leader's own proposals.
     match DEADLINE.try_with(|deadline| *deadline).ok().flatten() {
         Some(deadline) if Instant::now() >= deadline => {
             let what = "the caller's deadline had passed when its request was read; nothing was changed";
@@ -42,7 +43,7 @@ pub(super) fn in_time() -> Result<(), Status> {
     }
 }
 
-/// A service behind the gate.
+/// Wraps a service with authentication and deadlines.
 #[derive(Clone)]
 pub(super) struct Gate<S>(S, Api);
 
@@ -98,9 +99,9 @@ where
     }
 }
 
-/// tonic calls a message that does not parse its own error, and one that is too long a range. Both are the caller's.
+/// Reports an undecodable or oversized request as invalid. tonic reports these as `Internal` and `OutOfRange`.
 fn said_precisely(answer: http::Response<Body>) -> http::Response<Body> {
-    // Only an answer without a body has its status among the headers.
+    // Only a response without a body has its status in the headers.
     let Some(status) = Status::from_header_map(answer.headers()) else { return answer };
     let unreadable = match status.code() {
         Code::Internal => status.message().contains("decode"),
@@ -114,7 +115,7 @@ fn said_precisely(answer: http::Response<Body>) -> http::Response<Body> {
     status::status(Reason::Invalid, what).into_http()
 }
 
-/// `grpc-timeout`: at most eight digits and a unit.
+/// Parses a `grpc-timeout` value: at most eight digits and a unit.
 fn parse(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 {

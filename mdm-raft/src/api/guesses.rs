@@ -1,6 +1,7 @@
-//! Wrong passwords: who guesses waits, longer with each. Pure: the time is an argument.
+//! Login throttling: the delay grows with each wrong password. Pure: the time is an argument.
 //!
-//! Counted by address, and by name for those who come from many. A name's pause is short: or anybody could shut a person out.
+//! Failures are counted per address, and per user name against attempts from many addresses. The delay per name is
+//! short, so that an attacker cannot lock a user out.
 
 use std::{
     collections::HashMap,
@@ -8,14 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A person who mistypes is not held up.
+/// The number of failures at which delays begin, so that a typo costs nothing.
 const FREE: u32 = 4;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_BY_ADDRESS: Duration = Duration::from_secs(60);
 const LONGEST_BY_NAME: Duration = Duration::from_secs(4);
-/// After so long without a wrong one it begins anew.
+/// A failure count is reset after this long without a failure.
 const FORGOTTEN: Duration = Duration::from_secs(15 * 60);
-/// Names and addresses that are kept; beyond it those go that were quiet longest.
+/// The maximum number of tracked names and addresses. The entry with the oldest last failure is evicted.
 const MOST: usize = 4_096;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -30,12 +31,12 @@ struct Wrong {
     last: Instant,
 }
 
-/// What was guessed lately.
+/// Recent login failures, by name and by address.
 #[derive(Debug, Default)]
 pub(super) struct Guesses(HashMap<Source, Wrong>);
 
 impl Guesses {
-    /// How long this login must still wait; nothing: it may be tried.
+    /// Returns how long this login must still wait; zero if it may be tried now.
     pub(super) fn wait(&self, name: &str, address: Option<IpAddr>, now: Instant) -> Duration {
         sources(name, address)
             .into_iter()

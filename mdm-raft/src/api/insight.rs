@@ -1,4 +1,4 @@
-//! What people ask when they wonder: events, reasons, limits, settings.
+//! The `Insight` service: events, `pflex why` explanations, limits and settings.
 
 use pflex_proto::{
     ids::Revision,
@@ -19,10 +19,10 @@ use crate::{
     },
 };
 
-/// Events of one reply, and without a word about it.
+/// The maximum number of events per reply; the default follows.
 const MAX_EVENTS_PER_REPLY: usize = 4_096;
 const DEFAULT_EVENTS: usize = 256;
-/// Bytes of the words that name an object: a noun and the longest name, with room.
+/// The maximum length of an object reference in bytes: a kind and the longest name, plus a margin.
 const MAX_WORDS: usize = 256;
 
 #[tonic::async_trait]
@@ -124,7 +124,7 @@ impl Insight for Api {
     }
 }
 
-/// An event in the words that are about `object`, if it has words of its own.
+/// Converts an event, using the part specific to `object` if the event has one.
 fn event_message(event: &Event, object: &str) -> pb::Event {
     let part = event.parts.iter().find(|part| part.object == object);
     let (kind, object, what) = match part {
@@ -193,7 +193,7 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
         whole("sources of refused tokens", usage.bad_sources, max::MAX_BAD_SOURCES),
         whole("events recorded", usage.events, max::MAX_EVENTS),
     ];
-    // Limits per object: how full the fullest is.
+    // For per-object limits, report the object with the highest usage.
     let fullest = |name: &str, limit: u64, found: Option<(String, u64)>| {
         let (object, used) = found.unwrap_or_default();
         pb::Limit { name: name.to_owned(), used, limit, object }

@@ -1,4 +1,5 @@
-//! How processes become a part of the cluster (`proto/pflex/joining.proto`), and get certificates for as long as they are.
+//! The `Joining` service (`proto/pflex/joining.proto`): processes join the cluster and obtain and renew their
+//! certificates.
 
 use std::net::IpAddr;
 
@@ -43,7 +44,7 @@ impl Joining for Api {
             self.read(false, servers_know_consoles).await?.1?;
         }
         let secret = bearer::with_lifetime(self.repeatable(request.request, "join token")?, request.valid_ms);
-        // Both enums number the kinds alike; the state refuses what cannot join.
+        // Both enums use the same numbers; the state machine rejects a kind that cannot join.
         let body = Body::CreateJoinToken(proto::CreateJoinToken {
             part: request.kind,
             name: request.name,
@@ -53,7 +54,7 @@ impl Joining for Api {
             valid_ms: request.valid_ms,
         });
         let id = made(self.propose_once(request.request, body).await?)?;
-        // One that the MDMs show: that may be an older one than signs.
+        // Pin a CA in the chain that the MDMs present, which may be older than the signing CA.
         let shown = identity::vouched_for_by();
         let authority = self.look(|state| {
             let mut known = state.authorities().filter_map(|authority| fingerprint(&authority.certificate));
@@ -100,7 +101,7 @@ impl Joining for Api {
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let request = request.into_inner();
-        // Only the leader has every token.
+        // Only a caught-up leader is sure to know every join token.
         self.leading_and_caught_up()?;
         let from = Caller::of_request().from;
         let refused = |what: String| self.refuse(&from, status::status(Reason::NotAllowed, what));
@@ -119,7 +120,7 @@ impl Joining for Api {
         self.look(check).map_err(|flaw| {
             refused(format!("{flaw}; make another with `pflex cluster join-token create --role {part}`"))
         })?;
-        // Nothing may fail once the token is used up.
+        // Load the CA first: nothing may fail once the token is consumed.
         let signer = self.signer()?;
         let mut join = proto::Join {
             token: secret.id(),
@@ -134,7 +135,7 @@ impl Joining for Api {
             match self.propose(None, Body::Join(join.clone())).await {
                 Ok((_, answer)) => break answer,
                 Err(refusal) => match &mut join.mdm {
-                    // Another MDM that joined at the same moment got the number. Each round one of them gets in.
+                    // A concurrently joining MDM took this id. Each round admits one MDM, so the loop terminates.
                     Some(mdm) if status::reason(&refusal) == Some(Reason::StaleEpoch) && mdm.id != self.free_mdm() => {
                         mdm.id = self.free_mdm();
                     }
@@ -262,7 +263,7 @@ impl Joining for Api {
 }
 
 impl Api {
-    /// Refuses a process that registers as another one than its certificate names.
+    /// Refuses a process that registers under a different identity than the one in its certificate.
     pub(super) fn registers_as_itself(&self, kind: ComponentKind, name: &str) -> Result<(), Status> {
         let caller = Caller::of_request();
         let Who::Process { member, name: own, .. } = &caller.who else { return Ok(()) };
@@ -279,7 +280,7 @@ impl Api {
             (Some(Part::Mgmt), _) if member.part == Part::Mgmt => {
                 state.part_name(Part::Mgmt, member.id).as_deref() == Some(name)
             }
-            // A console may have the certificate of the MDM beside it.
+            // A console may use the certificate of the MDM on its host.
             (Some(Part::Mgmt) | None, _) => member.part == Part::Mdm,
         });
         if is_itself {
@@ -289,7 +290,7 @@ impl Api {
         Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
     }
 
-    /// Refuses a process that speaks for another one than its certificate names.
+    /// Refuses a process that acts for a different component than the one in its certificate.
     pub(super) fn speaks_for_itself(&self, part: Part, id: u32) -> Result<(), Status> {
         let caller = Caller::of_request();
         match &caller.who {
@@ -301,7 +302,7 @@ impl Api {
         }
     }
 
-    /// Refuses an MDM that is no member and wants another one to become a member than itself: one that was removed, say.
+    /// Refuses an MDM that is not a Raft member, such as a removed one, if it tries to add any MDM but itself.
     pub(super) fn adds_itself(&self, id: u64) -> Result<(), Status> {
         let caller = Caller::of_request();
         match &caller.who {
@@ -330,7 +331,7 @@ impl Api {
         Signer::of(self.cluster(), newest.generation.0, certificates, &key).map_err(|error| failed(&error))
     }
 
-    /// The certificate names the `hosts` that the process asks for, those that it registered, and the address that it calls from.
+    /// Issues a certificate for the requested `hosts`, the member's registered hosts and the caller's `address`.
     pub(super) fn certificates(
         &self,
         signer: &Signer,
@@ -350,19 +351,19 @@ impl Api {
         Ok(pb::Certificates { chain, authorities: self.trusted(), valid_ms })
     }
 
-    /// The certificates of those whom the cluster's processes trust.
+    /// Returns the concatenated certificates of all trusted CAs.
     pub(crate) fn trusted(&self) -> String {
         self.look(|state| state.authorities().map(|one| one.certificate.as_str()).collect())
     }
 
-    /// An id that no MDM ever had (S18).
+    /// Returns an id that no MDM has ever had (S18).
     fn free_mdm(&self) -> u64 {
         let recorded = self.look(|state| state.mdm_stores().keys().next_back().copied());
         let member = self.group().status().members.keys().next_back().copied();
         recorded.max(member).map_or(0, |id| id.get()) + 1
     }
 
-    /// Where the members answer clients, this one first.
+    /// Returns the API addresses of all MDMs, this one first.
     fn addresses_of_members(&self) -> Vec<String> {
         let group = self.group().status();
         let mut members: Vec<_> = group.members.iter().collect();
@@ -371,8 +372,8 @@ impl Api {
     }
 }
 
-/// A server of an older build cannot read the role in a console's certificate, and would accept its holder as another server. That
-/// role came with the same release as layers.
+/// Fails if a server runs an older build, which cannot read the role in a console's certificate and would accept the
+/// console as a server. That role came in the same release as layers.
 fn servers_know_consoles(state: &State) -> Result<(), Status> {
     let older = state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|known| !known.follows_layers));
     older.map_or(Ok(()), |sds| {
@@ -382,7 +383,7 @@ fn servers_know_consoles(state: &State) -> Result<(), Status> {
     })
 }
 
-/// Why the certificate of a member that is gone is refused, and the remedy.
+/// Explains why a removed component's certificate is refused, and the remedy.
 pub(super) fn removed(member: &Member) -> String {
     format!(
         "{} #{} was removed from the cluster; to bring it back, join with a token from `pflex cluster join-token create`",
@@ -395,7 +396,7 @@ fn now() -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
-/// The text says nothing of the key.
+/// Converts a signing error. The message contains no key material.
 fn failed(error: &rcgen::Error) -> Status {
     status::status(Reason::Internal, format!("the authority cannot sign: {error}"))
 }

@@ -1,6 +1,7 @@
 //! Long lists as streams of pages (`proto/pflex/lists.proto`).
 //!
-//! A list is read once and then cut, so no row is missed or repeated when the cluster changes between two pages.
+//! A list is read once and then split into pages, so no row is missed or repeated when the cluster changes between
+//! pages.
 
 use futures::{
     StreamExt as _,
@@ -12,10 +13,11 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 
-/// A page ends with the row that reaches this size: far below the 4 MiB that clients take, whatever that row is.
+/// A page ends with the row that reaches this size, which keeps it far below the clients' 4 MiB message limit.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Serves each list by the method that answers it whole. The method has the name of the reply's field.
+/// Implements each streaming list by paging the reply of its unary method. The streaming method is named after the
+/// reply's field.
 macro_rules! lists {
     ($($rows:ident: $stream:ident = $service:ident::$whole:ident($request:ident) -> $reply:ident;)*) => {
         #[tonic::async_trait]

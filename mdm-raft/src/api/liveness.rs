@@ -1,4 +1,4 @@
-//! The liveness streams of SDSs and the health reports of everybody; on the leader only.
+//! The `Liveness` service (leader only): heartbeat streams from SDSs, and health reports from all components.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,15 +27,17 @@ use crate::{
     },
 };
 
-/// Replies on their way to one SDS; it sends one beat a second and needs only the newest answer.
+/// The maximum number of replies queued for one SDS. It sends one heartbeat per second and needs only the newest reply.
 const IN_FLIGHT: usize = 4;
-/// Copies without room that are taken from one device's beat; the others come when these are settled.
+/// The maximum number of out-of-space replicas accepted per device and heartbeat. The rest follow once these are
+/// handled.
 const MAX_NO_ROOM_PER_DEVICE: usize = 64;
-/// Between two reports of a client. With thousands of them it is as many milliseconds, so that a thousand come in a second.
+/// The minimum interval between a client's health reports. It grows by 1 ms per client beyond 1,000, which caps the
+/// total at 1,000 reports per second.
 const LEAST_REPORT_MS: u64 = 1_000;
-/// Bytes of a metric's name that are kept.
+/// The maximum length of a metric name in bytes. Metrics with longer names are dropped.
 const MAX_METRIC_NAME: usize = 128;
-/// Characters of a reported cause that are kept.
+/// A reported cause is truncated to this many characters.
 const LONGEST_WHY: usize = 256;
 /// Bytes of a heartbeat's padding that are echoed.
 const MAX_PADDING: usize = 16 << 10;
@@ -60,7 +62,7 @@ impl LivenessService for Api {
                 api.liveness().stream_ended(sds, stream);
             }
             if let Err(why) = end {
-                // If the SDS does not read even this, it finds the stream ended.
+                // If the queue is full, the SDS just sees the stream end.
                 drop(sender.try_send(Err(why)));
             }
         });
@@ -82,7 +84,7 @@ impl LivenessService for Api {
             let what = format!("{}: it is not registered here; register first", report.name);
             status::status(Reason::NotFound, what)
         })?;
-        // A process that another one has replaced must not make that one look alive.
+        // Reports from a replaced process must not make its successor look alive.
         let process = ProcessId::from_slice(&report.process_id)
             .map_err(|why| status::status(Reason::Invalid, format!("{}: its process id: {why}", report.name)))?;
         if self.look(|state| state.process_of(component)).is_some_and(|registered| registered != process) {
@@ -127,7 +129,7 @@ impl LivenessService for Api {
         self.speaks_for_itself(Part::Sds, sds_id)?;
         let process = ProcessId::from_slice(&process_id)
             .map_err(|why| status::status(Reason::Invalid, format!("sds {sds_id}: its process id: {why}")))?;
-        // Before the command: a beat that comes after it would take the server back.
+        // Before proposing: otherwise a heartbeat that arrives after the command would mark the server up again.
         self.liveness().left(SdsId(sds_id), process);
         let why = STOPPED.to_owned();
         let lost =
@@ -137,10 +139,10 @@ impl LivenessService for Api {
     }
 }
 
-/// Why an SDS is lost that said so.
+/// The recorded reason for an SDS that announced its shutdown.
 const STOPPED: &str = "it was stopped";
 
-/// What a report says, bounded and in log time.
+/// Converts a client's list of unreachable servers, bounding its size and converting durations to log time.
 fn unreached(report: Vec<UnreachedSds>, now: LogTime) -> Vec<Unreached> {
     let one = |unreached: UnreachedSds| Unreached {
         sds: SdsId(unreached.sds_id),
@@ -151,14 +153,14 @@ fn unreached(report: Vec<UnreachedSds>, now: LogTime) -> Vec<Unreached> {
     report.into_iter().take(MAX_UNREACHED).map(one).collect()
 }
 
-/// A client's waiting IO, bounded.
+/// Bounds and sanitizes a client's report of blocked IO.
 fn waiting(report: Vec<WaitingIo>) -> Vec<WaitingIo> {
     let one =
         |io: WaitingIo| WaitingIo { why: io.why.chars().filter(|c| !c.is_control()).take(LONGEST_WHY).collect(), ..io };
     report.into_iter().take(MAX_WAITING_VOLUMES).map(one).collect()
 }
 
-/// Takes beats and answers them until the SDS, the leadership or the server ends.
+/// Answers heartbeats until the stream ends, leadership is lost or this MDM shuts down.
 async fn follow(
     api: &Api,
     term: u64,
@@ -203,21 +205,21 @@ async fn follow(
         }
         *heard_from = Some(heard.sds);
         api.liveness().beat(stream, &heard);
-        // Before the answer, and before any command that is stamped after it.
+        // Advance log time to the SDS's before replying, so that later commands are not stamped earlier.
         if let Err(error) = api.group().catch_up(counted) {
             warn!(sds = %heard.sds, %error, "log time of an SDS is ignored");
         }
         let (log_time_ms, revision) = (api.stamp(term)?.get(), revision.get());
         let newest_key_id = key_ids.last().copied().unwrap_or(0);
         let reply = BeatReply { log_time_ms, term, revision, newest_key_id, key_ids, scrubs, beat_sent_ms, padding };
-        // A full queue means an SDS that does not read; it beats on, and the next answer is as good.
+        // If the queue is full, drop the reply: the SDS keeps sending heartbeats, and the next reply supersedes it.
         if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(Ok(reply)) {
             return Ok(());
         }
     }
 }
 
-/// What the devices of an SDS have to scrub.
+/// Returns the scrub orders for an SDS's devices.
 fn scrubs(state: &crate::state::State, sds: SdsId) -> Vec<ScrubOrder> {
     let bytes_per_second = state.settings().get(Setting::ScrubRate) << 20;
     let order = |device: &Device| {
@@ -264,7 +266,7 @@ fn parse(beat: Beat) -> Result<Heard, Status> {
         room: (device.room_bytes > 0).then(|| Room {
             free: ByteCount(device.free_bytes),
             of: ByteCount(device.room_bytes),
-            // Release 0.3.0 does not report it; what it has in the spare space is missed then.
+            // Release 0.3.0 does not report used bytes; this fallback misses data in the spare space.
             used: ByteCount(device.used_bytes.unwrap_or_else(|| device.room_bytes.saturating_sub(device.free_bytes))),
         }),
         no_room: {
@@ -282,7 +284,7 @@ fn parse(beat: Beat) -> Result<Heard, Status> {
     })
 }
 
-/// Who reports: MDMs and consoles by name, the others by id.
+/// Identifies the sender of a report: MDMs and consoles by name, SDSs and SDCs by id.
 fn reporter(state: &crate::state::State, report: &HealthReport) -> Option<Component> {
     let by_name = |kind| {
         let mut nodes = state.all_nodes();

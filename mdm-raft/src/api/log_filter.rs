@@ -32,9 +32,10 @@ use super::{
 };
 use crate::command::{Body, proto};
 
-/// Shorter than a client's second attempt, so that it learns which process hangs.
+/// Shorter than the timeout of a client's second attempt, so that the client learns which process hangs.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Of a filter, and of a requester's name. Both together fit into the text of an event at four bytes a character.
+/// The maximum length of a filter, and of a requester's name. Both fit into an event's text at four bytes per
+/// character.
 const MAX_CHARS: usize = 120;
 const EVENT_KIND: &str = "log.filter";
 /// What applying `NoteRefusals` puts before the text.
@@ -49,7 +50,7 @@ impl Process for Api {
     async fn log_filter(&self, request: Request<LogFilterRequest>) -> Result<Response<LogFilterReply>, Status> {
         let LogFilterRequest { filter, requested_by } = request.into_inner();
         let caller = Caller::of_request();
-        // A user must not act under another name.
+        // An authenticated user must not act under another name.
         let is_forwarded = !requested_by.is_empty() && !matches!(caller.who, Who::Known(_));
         logs::answer(filter, if is_forwarded { requested_by } else { name_of(&caller) }).await.map(Response::new)
     }
@@ -101,7 +102,7 @@ impl Api {
         let endpoint: Endpoint =
             address.parse().map_err(|error| status::status(Reason::Internal, format!("{error}")))?;
         let is_local = |address: &str| address.parse().is_ok_and(|endpoint: Endpoint| endpoint.is_local());
-        // That address would lead to another process on this member's host.
+        // From this MDM, a loopback address would reach a different process on the MDM's own host.
         if endpoint.is_local() && !is_local(&self.addresses().api) {
             return unreachable(format!("it listens on {endpoint}; run the command on its host"));
         }
@@ -119,7 +120,7 @@ impl Api {
         }
     }
 
-    /// The id of a process, and where it serves [`Process`].
+    /// Returns a process's id and the address at which it serves [`Process`].
     fn log_filter_address(&self, part: Part, name: &str) -> Option<(u64, String)> {
         match part {
             Part::Mdm => {

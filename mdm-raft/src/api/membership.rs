@@ -1,11 +1,10 @@
-//! Adding, removing and replacing members while everything runs.
+//! Online Raft membership changes: adding, removing and replacing MDMs.
 //!
-//! A change takes longer than one request may: a new member first gets the log, as a learner, and only then votes. So each
-//! call takes the next step and says how far the change is; the caller calls again until it is done. All that must
-//! outlive a leader is in the membership itself, so any leader can go on from there, and a lost answer does no harm.
+//! A change outlasts one request, because a new member first catches up as a learner and only then votes. Each call
+//! therefore takes one step and reports progress, and the caller repeats it until done. All durable progress is in the
+//! Raft membership, so any leader can continue, and a lost reply is harmless.
 //!
-//! A member that leads is never removed as it stands: it hands leadership over first, and the next call finds the
-//! successor.
+//! The leader never removes itself: it transfers leadership first, and the next call goes to its successor.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,19 +30,19 @@ use crate::{
     state::State,
 };
 
-/// A voter more costs each write an answer more; nobody needs to survive the loss of four members.
+/// Each voter adds replication work to every write, and seven already tolerate three failures.
 const MOST_VOTERS: usize = 7;
-/// A learner this near to the leader has everything a moment later; under load nobody is ever nearer.
+/// A learner within this many entries of the leader counts as caught up; under load the lag never reaches zero.
 const CAUGHT_UP: u64 = 64;
-/// Below the 1.5 s that clients give one attempt.
+/// The longest wait for a learner per call; below the clients' 1.5 s timeout per attempt.
 const ONE_STEP: Duration = Duration::from_millis(700);
-/// For a node to say who it is.
+/// The timeout of an `Identify` call.
 const IDENTIFY: Duration = Duration::from_secs(1);
-/// A member's Raft port that answers at all answers within this.
+/// The connect timeout when probing a member's Raft port.
 const PROBE: Duration = Duration::from_millis(300);
 const HAND_OVER: Duration = Duration::from_secs(1);
 
-/// Whether a member is where the request says that it is.
+/// Returns whether the member has the API address given in the request.
 fn is_at(member: &MdmNode, request: &AddNodeRequest) -> bool {
     let endpoint = |address: &str| address.parse::<Endpoint>().ok();
     endpoint(&member.api_address) == endpoint(&request.api_address)
@@ -73,7 +72,7 @@ impl Api {
         Ok(done(&self.group().status(), format!("mdm {id} votes")))
     }
 
-    /// Takes a member out, or takes the next step towards it. One that is none is out already.
+    /// Removes a member, or takes the next step towards that. Succeeds if the id is not a member.
     pub(super) async fn remove_member(&self, request: pb::RemoveNodeRequest) -> Result<ChangeMembersReply, Status> {
         let _one = self.begin_change().await?;
         let id = MdmId(request.id);
@@ -104,7 +103,8 @@ impl Api {
         Ok(done(&self.group().status(), format!("mdm {id} is removed")))
     }
 
-    /// Puts a new node in the place of a member, in one change of voters: there is never one less or one more.
+    /// Replaces a member with a new node in a single joint-consensus change, so that the number of voters stays the
+    /// same.
     pub(super) async fn replace_member(&self, request: pb::ReplaceNodeRequest) -> Result<ChangeMembersReply, Status> {
         let _one = self.begin_change().await?;
         let old = MdmId(request.old);
@@ -128,7 +128,8 @@ impl Api {
         goal.insert(id);
         goal.remove(&old);
         if old == group.id {
-            // Leads: somebody who stays takes over, if need be the new one, which then must vote first.
+            // The leader is being replaced and must hand over first. If it is the only voter, the new node must become
+            // a voter before that.
             let mut stay = voters(&group);
             stay.remove(&old);
             if stay.is_empty() {
@@ -149,7 +150,7 @@ impl Api {
         Ok(done(&self.group().status(), format!("mdm {id} has taken the place of mdm {old}")))
     }
 
-    /// One change at a time, on the leader, and an unfinished one of an earlier leader first.
+    /// Locks out other membership changes, and first completes any that an earlier leader left unfinished. Leader only.
     async fn begin_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
         self.leading()?;
         let busy = || status::overloaded("another change of the members is being made", cluster::BUSY_RETRY_MS);
@@ -165,7 +166,8 @@ impl Api {
         self.group().change_voters(voters).await.map_err(cluster::membership_error)
     }
 
-    /// Makes the node a learner and waits a little while for it to catch up. None once it has.
+    /// Adds the node as a learner and waits briefly for it to catch up. Returns the progress, or `None` once it has
+    /// caught up.
     async fn bring_up(
         &self,
         group: &GroupStatus,
@@ -192,7 +194,7 @@ impl Api {
         Ok((lag > CAUGHT_UP).then(|| step(&self.group().status(), what, lag)))
     }
 
-    /// Asks the node who it is, and refuses a stranger.
+    /// Queries the node's identity, and refuses a wrong cluster, a wrong id or an unreachable address.
     async fn identified(&self, request: &AddNodeRequest) -> Result<MdmNode, Status> {
         let id = MdmId(request.id);
         let endpoint: Endpoint = request
@@ -232,11 +234,11 @@ impl Api {
         Ok(MdmNode { raft_address, api_address: endpoint.to_string(), store })
     }
 
-    /// Refuses a command that a member of an older build would stop at. One that does not answer is judged by the release that
-    /// it last registered with.
+    /// Fails if a member runs an older build that would halt on a command of `version`. An unreachable member is
+    /// assessed by the release that it last registered with.
     pub(super) async fn everyone_applies(&self, version: u32) -> Result<(), Status> {
-        // The log has such a command already. Asking again would cost each change a connection to every member, and a wait for
-        // one that hangs.
+        // The log already has a command of this version. Checking again would cost each change a connection to every
+        // member, and a timeout for any that hangs.
         if version <= self.look(|state| state.position().command_version_used) {
             return Ok(());
         }
@@ -255,15 +257,15 @@ impl Api {
         }
     }
 
-    /// Whether all members will remember that a server keeps layers apart. It is noted later if a snapshot needs
-    /// it, so a member that does not answer now, and may be of an older build, is not made to stop for it.
+    /// Returns whether all members can record a server's layer support. An unreachable member counts as too old, so
+    /// that it cannot halt on the entry; the support is then recorded later, when a snapshot needs it.
     pub(super) async fn everyone_knows_layers(&self) -> bool {
         let knows = |(_, version): (MdmId, Option<u32>)| version.is_some_and(|version| version >= LAYERS_VERSION);
-        // Who does not lead proposes nothing.
+        // On a follower the answer is irrelevant, because the proposal fails anyway.
         self.leading().is_err() || self.look(State::has_layers) || self.versions().await.into_iter().all(knows)
     }
 
-    /// Up to which version each other member applies commands; none: it does not answer.
+    /// Returns the highest command version that each other member supports, or `None` for one that does not answer.
     async fn versions(&self) -> Vec<(MdmId, Option<u32>)> {
         let group = self.group().status();
         let asked = group.members.iter().filter(|(id, _)| **id != group.id).map(|(id, node)| async {
@@ -279,8 +281,9 @@ impl Api {
         futures::future::join_all(asked).await
     }
 
-    /// Who is a member under this id must be the node that answers there now (S18). A member that does not answer at its own
-    /// address is taken as it is: its store was checked when it was added, and its peers check it all the time.
+    /// Checks that the node at the requested address is the existing member with that id (S18). A member that is
+    /// unreachable at its own address passes: its store was verified when it was added, and its peers keep verifying
+    /// it.
     async fn same_node(&self, group: &GroupStatus, request: &AddNodeRequest) -> Result<(), Status> {
         let Some(member) = group.members.get(&MdmId(request.id)) else { return Ok(()) };
         let found = match self.identified(request).await {
@@ -300,7 +303,7 @@ impl Api {
         Ok(())
     }
 
-    /// Hands leadership to one of `stay` and sends the caller there.
+    /// Transfers leadership to a member of `stay`, and returns the error that redirects the caller.
     async fn step_down(&self, group: &GroupStatus, stay: &BTreeSet<MdmId>) -> Status {
         let mut best: Vec<_> = stay.iter().map(|id| (group.matched.get(id).copied().flatten(), *id)).collect();
         best.sort_unstable();
@@ -323,7 +326,8 @@ impl Api {
         refused(format!("mdm {}: it leads, and no other member can be reached to take over", group.id))
     }
 
-    /// A leader that ended between the change of the members and its record left the one that it removed its certificate.
+    /// Records a removal that an earlier leader committed in Raft but did not record, which left the removed MDM's
+    /// certificate valid.
     async fn keep_out(&self, group: &GroupStatus, id: MdmId) -> Result<(), Status> {
         if self.look(|state| state.may_return(id)) {
             self.record(group, None, Some(id), format!("mdm {id} was removed")).await?;
@@ -331,8 +335,8 @@ impl Api {
         Ok(())
     }
 
-    /// Has the state remember which ids belong to which stores, and `new` among them; refused when that id belonged to
-    /// another store. Of `removed` only that it was there is remembered.
+    /// Records which store each MDM id belongs to, including `new`, and marks `removed` as removed. Fails if the new id
+    /// ever belonged to another store.
     async fn record(
         &self,
         group: &GroupStatus,
@@ -367,7 +371,7 @@ fn new_id(id: u64) -> Result<MdmId, Status> {
     }
 }
 
-/// Refuses a change after which the voters could not decide anything.
+/// Refuses a change after which no majority of the voters would be reachable.
 async fn majority_listens(group: &GroupStatus, voters: &BTreeSet<MdmId>, what: &str) -> Result<(), Status> {
     let listening = listening(group.members.iter().filter(|(id, _)| voters.contains(id)), group.id).await;
     let up = listening.values().filter(|up| **up).count();
@@ -379,7 +383,7 @@ async fn majority_listens(group: &GroupStatus, voters: &BTreeSet<MdmId>, what: &
     Err(refused(format!("{what}: {why}; bring back {} first, or replace it", down.join(", "))))
 }
 
-/// Which members' Raft ports take a connection now; this member's own does.
+/// Probes whether each member's Raft port accepts a connection. `own` counts as reachable.
 pub(super) async fn listening<'a>(
     members: impl Iterator<Item = (&'a MdmId, &'a MdmNode)>,
     own: MdmId,
@@ -401,7 +405,7 @@ fn refused(what: String) -> Status {
     status::status(Reason::Precondition, what)
 }
 
-/// The directory of a member was lost and made anew (S18).
+/// Returns the error for a member whose data directory was lost and recreated (S18).
 fn store_lost(id: MdmId) -> Status {
     let what = format!("mdm {id}: the id belongs to another store; a node that lost its store comes back only under a");
     status::status(Reason::AlreadyExists, format!("{what} new id: `cluster replace-node {id} NEW`"))

@@ -1,10 +1,10 @@
-//! The client API: gRPC services that validate, make a command, have the group order it, and say what came of it.
+//! The client API: gRPC services that validate a request, propose a command through Raft, and return its result.
 //!
-//! Reading order: `context` (what every service shares: propose, read, refuse), `error` (how failures travel), `convert`
-//! (state to messages), then one file per service of `proto/pflex/mdm.proto`.
+//! Reading order: `context` (shared helpers to propose, read and refuse), `error` (error conversion), `convert` (state
+//! to messages), then one file per service of `proto/pflex/mdm.proto`.
 //!
-//! Invariants: a service decides nothing that `state::apply` decides; a mutating call is proposed at most once per
-//! request id by this member, and whatever it could not learn is said to be unknown.
+//! Invariants: a service does not duplicate decisions of `state::apply`; this MDM proposes a mutating call at most once
+//! per request id; an outcome that it could not learn is reported as unknown.
 
 mod access;
 mod admin;
@@ -74,23 +74,23 @@ use tonic::service::{Routes, RoutesBuilder, interceptor::InterceptedService};
 use dry_run::DryRuns;
 use gate::Gate;
 
-/// Most bytes of a request to a service that takes no lists: names, numbers and a few addresses.
+/// The request size limit of services that take only names, numbers and a few addresses.
 const SMALL_BYTES: usize = 64 << 10;
-/// Of one that takes lists: a batch of 16,384 PG proposals with four members each is under 2 MiB.
+/// The request size limit of services that take lists: 16,384 PG proposals with four members each are under 2 MiB.
 const LIST_BYTES: usize = 4 << 20;
-/// Of what a device has counted: some 40 bytes for each of half a million volumes.
+/// The size limit of a device's usage report: about 40 bytes for each of half a million volumes.
 const CENSUS_BYTES: usize = 32 << 20;
 
-/// The hash of a password that nobody's request brought: a new cluster's first.
+/// Hashes a password outside any request: the first password of a new cluster.
 pub(crate) async fn password_hash(password: String) -> Result<String, tonic::Status> {
     passwords::hash(password, rand::random(), &Default::default()).await
 }
 
-/// Every service of the client port, with health and reflection.
+/// Builds the routes of the client port, including health and reflection, and starts the API's background tasks.
 ///
 /// # Panics
-/// When a method is missing in the table of who may call it: such a server must not run, and no build with that gets past its
-/// tests.
+///
+/// If a method is missing from the authorization table in `pflex_proto::roles`. Tests catch this before a release.
 pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error> {
     let unlisted = roles::unlisted();
     assert!(unlisted.is_empty(), "`pflex_proto::roles` does not say who may call {unlisted:?}");
@@ -105,7 +105,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
     let mut routes = RoutesBuilder::default();
-    /// Adds a service behind the cluster check, and says that it serves.
+    /// Adds services behind the cluster id check and authentication, and marks them as serving.
     macro_rules! serve {
         ($($server:ident: $bytes:ident),*) => {$(
             reporter.set_serving::<$server<Api>>().await;
@@ -141,7 +141,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     );
     reporter.set_serving::<MapService>().await;
     routes.add_service(InterceptedService::new(Gate::new(MapService(api.clone()), api.clone()), api.guard()));
-    // Behind the gate, too: nothing of this port answers in plain text where TLS is required.
+    // These pass the gate too, so that nothing on this port answers in plain text when TLS is required.
     routes.add_service(Gate::new(health, api.clone()));
     routes.add_service(Gate::new(reflection, api.clone()));
     let real = routes.routes();

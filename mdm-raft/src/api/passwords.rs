@@ -1,5 +1,5 @@
-//! Hashes of passwords: argon2id with the parameters that its makers recommend, some 20 MiB and tens of milliseconds each,
-//! so never on a thread that answers others, and only a few at a time.
+//! Password hashing with argon2id at the recommended parameters. A hash takes about 20 MiB and tens of milliseconds, so
+//! hashes run on blocking threads, a few at a time.
 
 use std::sync::LazyLock;
 
@@ -13,19 +13,19 @@ use tonic::Status;
 
 use crate::state::model::{Setting, Settings};
 
-/// Each takes a processor; the member has other things to do.
+/// The maximum number of concurrent hashes; each occupies a core.
 const AT_ONCE: usize = 2;
-/// Who waits behind more than these had better come again.
+/// The maximum number of hashes running or queued. Further requests are refused as overloaded.
 const WAITING: usize = 32;
 const MOST_BYTES: usize = 1_024;
 
 static PLACES: Semaphore = Semaphore::const_new(WAITING);
 static WORKING: Semaphore = Semaphore::const_new(AT_ONCE);
 
-/// A hash that no password has: who asks for a user that does not exist waits as long as for one who does.
+/// A dummy hash, so that a login takes as long for an unknown user as for an existing one.
 static NOBODY: LazyLock<String> = LazyLock::new(|| digest(&rand::random::<[u8; 16]>(), "").unwrap_or_default());
 
-/// The hash that the state keeps. `salt` is random, and the same for a request that comes again.
+/// Checks the password's length and returns the hash to store. `salt` must be random, and the same on a retry.
 pub(super) async fn hash(password: String, salt: [u8; 16], settings: &Settings) -> Result<String, Status> {
     let least = settings.get(Setting::PasswordLength);
     if (password.chars().count() as u64) < least || password.len() > MOST_BYTES {
@@ -35,7 +35,7 @@ pub(super) async fn hash(password: String, salt: [u8; 16], settings: &Settings) 
     work(move || digest(&salt, &password)).await?.ok_or_else(unusable)
 }
 
-/// Whether this is the password of a stored hash; none: there is no such user, and it takes as long to say so.
+/// Returns whether `password` matches `stored`. With `None` (unknown user) it takes equally long and returns `false`.
 pub(super) async fn verify(password: String, stored: Option<String>) -> Result<bool, Status> {
     if password.len() > MOST_BYTES {
         return Ok(false);
@@ -59,7 +59,7 @@ async fn work<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static) -> R
         return Err(status::overloaded("many people log in at this moment; try again", 1_000));
     };
     let turn = WORKING.acquire().await.map_err(|_| unusable())?;
-    // The places are held by the work and not by who waits for it: a caller that leaves does not make room for another.
+    // The task holds the permits, so that a caller cannot free them early by disconnecting.
     let work = move || {
         let _held = (place, turn);
         task()

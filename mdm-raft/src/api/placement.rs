@@ -1,4 +1,4 @@
-//! Proposals of primaries (S3).
+//! The `Placement` service: primaries propose new PG configurations (S3).
 
 use pflex_common::certificate::Part;
 use pflex_proto::{
@@ -62,7 +62,8 @@ impl Placement for Api {
 }
 
 impl Api {
-    /// The whole configuration of which the outcome of a command has a part. The row has it as long as no other one has come.
+    /// Returns the full PG row for the partial configuration in a command's result, or `None` if a newer epoch has
+    /// replaced it.
     fn still_in_force(&self, made: &proto::PgConfig) -> Option<pb::Pg> {
         let id = PgId { pool: PoolId(made.pool_id), index: PgIndex(made.index) };
         self.look(|state| state.pg(id).filter(|pg| pg.config.epoch.get() == made.epoch).map(convert::pg))

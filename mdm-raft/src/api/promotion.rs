@@ -1,9 +1,9 @@
-//! When a forced promotion may be carried out (S12): once no token of before the freeze can be used any more.
+//! Decides when a forced promotion is safe (S12): once no token issued before the freeze is usable.
 //!
-//! Since the freeze no token was issued for the pool. Every older one is useless [`TOKENS_END`] of real time later on
-//! each SDS, also on one that hears no MDM; the proof is in the SDS's `admission::freshness`. This member counts on its own
-//! monotonic clock from when it first had the freeze in its state, which is later than the freeze: so it may wait longer
-//! than needed, never less, and a leader that takes over may begin anew.
+//! No token is issued for the pool after the freeze. Every older token is unusable [`TOKENS_END`] of real time later on
+//! each SDS, even one without contact to an MDM; the proof is in the SDS's `admission::freshness`. This MDM measures on
+//! its monotonic clock from when it first saw the freeze in its state, so it may wait too long but never too briefly. A
+//! new leader may restart the wait.
 
 use std::{
     collections::BTreeMap,
@@ -17,12 +17,12 @@ use crate::state::{State, limits::REVOKED_WITHIN_MS, model::Freeze};
 
 const TOKENS_END: Duration = Duration::from_millis(REVOKED_WITHIN_MS);
 
-/// Since when this member has known each freeze. Bounded by the freezes of the state.
+/// When this MDM first saw each current PG freeze.
 #[derive(Debug, Default)]
 pub(crate) struct Freezes(Mutex<BTreeMap<(PgId, Revision), Instant>>);
 
 impl Freezes {
-    /// Begins to count for freezes that are new here, and forgets those that are over.
+    /// Starts the timer of each new freeze, and drops those that have ended.
     pub(crate) fn see(&self, state: &State) {
         let frozen: Vec<(PgId, Revision)> = state
             .all_pools()
@@ -39,7 +39,8 @@ impl Freezes {
         }
     }
 
-    /// Why it is safe now, or how long until it is.
+    /// Returns why the promotion is safe now, or as the error the time left to wait. `dead` means that all old replicas
+    /// are proven dead.
     pub(crate) fn judge(&self, pg: PgId, freeze: Freeze, dead: bool) -> Result<String, Duration> {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = seen.get(&(pg, freeze.at)).map_or(Duration::ZERO, Instant::elapsed);

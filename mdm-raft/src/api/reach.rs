@@ -1,10 +1,10 @@
-//! Whether the others can reach what a storage server announces. Pure: where the request came from is an argument.
+//! Checks that other hosts can reach the address that an SDS advertises. Pure: the request's origin is an argument.
 //!
-//! A server listens on 127.0.0.1 unless it is told otherwise. In a cluster of several hosts the others would dial
-//! themselves there, its copies would never be in sync, and nothing would say why. On one host that address is as good
-//! as any other.
+//! An SDS listens on 127.0.0.1 by default. In a multi-host cluster its peers would connect to themselves, and its
+//! replicas would never get in sync, with no error to explain why. In a single-host cluster the loopback address is
+//! fine.
 //!
-//! An SDC is reached by nobody but the applications of its own host and by people, so it may announce what it likes.
+//! An SDC is reached only by local applications and by operators, so it may advertise any address.
 
 use std::{
     collections::BTreeSet,
@@ -13,22 +13,22 @@ use std::{
 
 use pflex_common::net::Endpoint;
 
-/// Whether only its own host reaches a server there.
+/// Returns whether `address` is reachable only from its own host.
 fn is_local(address: &str) -> bool {
     address.parse::<Endpoint>().is_ok_and(|endpoint| endpoint.is_local())
 }
 
-/// Who asks to be registered, and whom it would work with.
+/// The connection of a registering SDS, and the cluster's MDM addresses.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Caller<'a> {
-    /// Its end of the connection, and this member's.
+    /// The remote and the local address of the connection.
     pub(super) ends: Option<(SocketAddr, SocketAddr)>,
     /// The client APIs of the MDMs.
     pub(super) mdms: &'a [String],
 }
 
 impl Caller<'_> {
-    /// Why a server that announces this data address is refused; none if the others can reach it, as far as one can tell.
+    /// Returns why an SDS that advertises the address `data` is refused, or `None` if the address appears reachable.
     pub(super) fn refuses(self, name: &str, data: &str) -> Option<String> {
         if !is_local(data) {
             return None;
@@ -46,7 +46,7 @@ impl Caller<'_> {
         ))
     }
 
-    /// A connection within a host has the same address at both ends, or a loopback one.
+    /// Returns the caller's IP address if it is on another host: neither loopback nor equal to the local address.
     fn other_host(self) -> Option<IpAddr> {
         let (theirs, ours) = self.ends?;
         let (theirs, ours) = (theirs.ip().to_canonical(), ours.ip().to_canonical());

@@ -1,5 +1,5 @@
-//! What SDSs knew before a restore (S19), forced promotion (S12), and devices that lack something: the service; waiting is in
-//! `promotion`.
+//! The `Recovery` service: SDS reports after a restore (S19), forced promotion (S12), and devices that their server
+//! refuses to open. The wait before a promotion is in `promotion`.
 
 use pflex_common::certificate::Part;
 use pflex_proto::{
@@ -57,7 +57,7 @@ impl Recovery for Api {
             cluster.map_or((0, 0), |cluster| (cluster.generation.get(), cluster.revision_of_backup.get()))
         };
         let (_, (cluster_generation, known_revision)) = self.read(false, known).await?;
-        // A cluster that takes no catalogs must not log the command: that would close the way back to 0.3.0.
+        // A cluster that accepts no catalogs must not log this command, which would prevent a downgrade to 0.3.0.
         if let Some(part) = part.filter(|part| cluster_generation != 0 && part.revision > known_revision) {
             let CatalogPart { cluster_generation: generation, revision, index, last, bytes } = part;
             let part = proto::ReportCatalog { sds, process_id, generation, revision, index, last, bytes };
@@ -83,7 +83,7 @@ impl Recovery for Api {
                 volumes: volumes.map(|volume| volume.name.clone()).collect(),
             })
         });
-        // Counting begins here, where the freeze is certainly in force.
+        // Start the timer here, when the freeze is certain to be in effect.
         self.look(|state| self.freezes().see(state));
         frozen.map(Response::new).ok_or_else(error::odd_answer)
     }
@@ -91,7 +91,7 @@ impl Recovery for Api {
     async fn promote_pg(&self, request: Request<PromotePgRequest>) -> Result<Response<PromotePgReply>, Status> {
         let PromotePgRequest { request, pool, index, device_id } = request.into_inner();
         self.leading()?;
-        // With a quorum: a leader that has just been elected may not know of the freeze yet.
+        // Linearizable: a newly elected leader may not have applied the freeze yet.
         let (_, judged) = self
             .read(false, |state| {
                 self.freezes().see(state);
@@ -141,7 +141,7 @@ impl Recovery for Api {
         let RefuseDeviceRequest { request, sds_id, process_id, device_uuid: uuid, path, why, asks, incomplete, closed } =
             request.into_inner();
         self.speaks_for_itself(Part::Sds, sds_id)?;
-        // It is asked every few seconds for as long as it lasts, and the log is for what is new.
+        // The SDS repeats this call every few seconds while the problem lasts, so propose only if something changed.
         let (_, known) = self
             .read(false, |state| {
                 let Some(device) = state.device_refused_by(SdsId(sds_id), &uuid, &path) else {

@@ -1,5 +1,5 @@
-//! Callers that were refused, on their way to the audit: counted here, and told by the leader every few seconds, so that a
-//! flood of them is a line in the log of events and not a flood there.
+//! Aggregates refused requests for the audit log. The leader records the counts every few seconds, so that a flood of
+//! requests does not flood the event log.
 
 use std::{
     collections::BTreeMap,
@@ -15,13 +15,13 @@ use crate::{
     state::limits::MAX_REFUSED_CALLERS,
 };
 
-/// Between two events about refusals.
+/// The interval between audit events about refused requests.
 const EVERY: Duration = Duration::from_secs(5);
-/// Bytes of a caller or a reason that are kept: more is somebody's joke.
+/// A caller's name and a reason are each truncated to this many bytes.
 const MOST_BYTES: usize = 256;
 const OTHERS: &str = "others";
 
-/// Who was refused, why, and how often, since it was told last.
+/// Counts of refused requests by caller and reason since the last flush.
 #[derive(Debug, Default)]
 pub(super) struct Refusals(Mutex<BTreeMap<(String, String), u64>>);
 
@@ -53,8 +53,8 @@ fn cut(text: &str) -> String {
     text[..end].to_owned()
 }
 
-/// Tells the audit of refusals until `shutdown`. A member that does not lead says them in its own log: it decides nothing, so
-/// it refuses little.
+/// Periodically records refused requests in the audit log until `shutdown`. A follower, which refuses few requests,
+/// writes them only to its process log.
 pub(super) async fn tell(api: Api, shutdown: Shutdown) {
     while tokio::time::timeout(EVERY, shutdown.cancelled()).await.is_err() {
         let callers = api.refusals().take();

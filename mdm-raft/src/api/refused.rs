@@ -1,4 +1,4 @@
-//! Tokens that SDSs refused, and from whom.
+//! The `RefusedTokens` service: counts of IO tokens that SDSs rejected, by sender.
 
 use std::net::IpAddr;
 

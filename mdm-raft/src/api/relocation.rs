@@ -1,4 +1,4 @@
-//! Moving and flattening volumes. These calls begin, show and end a move; `cuts` drives it.
+//! Moving and flattening volumes. These calls start, show and cancel a move; `cuts` drives it.
 
 use pflex_proto::{
     ids::{PoolId, VolumeId},
@@ -43,7 +43,7 @@ impl Relocation for Api {
     }
 
     async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Result<Response<pb::ShowMoveReply>, Status> {
-        // Only the leader hears how far the servers are.
+        // Only the leader receives the servers' progress reports.
         self.leading()?;
         let name = request.into_inner().volume;
         let (_, shown) = self.read(false, |state| self.shown_move(state, &name)).await?;

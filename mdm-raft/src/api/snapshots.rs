@@ -1,7 +1,7 @@
-//! The service `Snapshots`: each call makes one command, and those that begin a cut wait for its end.
+//! The `Snapshots` service. Each change is one command; calls that start a snapshot barrier wait for it to finish.
 //!
-//! The end of a cut replaces the kept outcome of the request that began it. So a retry gets the real result from any leader, also
-//! when the snapshots have been deleted since.
+//! When a barrier finishes, its result replaces the stored outcome of the request that started it. A retry therefore
+//! gets the final result from any leader, even if the snapshots have since been deleted.
 
 use std::time::Duration;
 
@@ -25,9 +25,9 @@ use crate::{
     },
 };
 
-/// Below the time that a client gives one attempt; its retry waits on.
+/// How long one call waits for a barrier. Below the client's timeout per attempt; a retry continues the wait.
 const WAIT: Duration = Duration::from_secs(1);
-/// Snapshots in one answer: far below the 4 MiB that gRPC clients take.
+/// The maximum number of snapshots per reply, far below the 4 MiB limit of gRPC clients.
 const PAGE: usize = 1_000;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -98,7 +98,7 @@ impl Snapshots for Api {
     }
 
     async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
-        // Only the leader hears what the servers have counted.
+        // Only the leader receives the servers' usage reports.
         self.leading()?;
         let (name, facts) = (request.into_inner().volume, self.device_facts());
         let usage = |state: &State| {
@@ -149,7 +149,7 @@ impl Snapshots for Api {
 }
 
 impl Api {
-    /// Begins a cut, or finds the one that this request began, and returns the volumes that its end names.
+    /// Starts a snapshot barrier, or on a retry finds the one already started, and returns the resulting volumes.
     async fn run_cut(
         &self,
         request: Option<RequestId>,
@@ -174,7 +174,7 @@ impl Api {
         }
     }
 
-    /// The request's outcome once the cut is over.
+    /// Waits until `deadline` for the barrier to finish, and returns the request's stored outcome.
     async fn end_of_cut(&self, cut: CutId, request: RequestId, deadline: Instant) -> Result<Option<Answer>, Status> {
         let mut applied = self.group().subscribe();
         while self.look(|state| state.cut(cut).is_some()) {
@@ -208,7 +208,7 @@ fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsRe
     })
 }
 
-/// The volume of this name, or the deleted one whose snapshots still carry the name.
+/// Finds the volume called `name`, or a deleted volume whose snapshots still carry that name.
 fn origin(state: &State, name: &str) -> Option<VolumeId> {
     let carries = |snapshot: &&Volume| snapshot.name.rsplit_once('@').is_some_and(|(volume, _)| volume == name);
     state

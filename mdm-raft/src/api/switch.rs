@@ -1,12 +1,12 @@
-//! How a cluster goes over from plain text to TLS, or back, while it runs: how far each process is, and how far it may go. Pure; the
-//! leader has it.
+//! The leader's state machine for the online migration from plain text to TLS and back: tracks each process's stage and
+//! decides its next one. Pure.
 //!
-//! **Invariant:** nobody connects in a way that another one does not take. So nobody uses TLS before all accept it, and nobody
-//! requires it before all use it; back in the same way.
+//! **Invariant:** no process connects in a way that another rejects. So none uses TLS before all accept it, and none
+//! requires it before all use it. A rollback takes the same steps in reverse.
 //!
-//! None of it is replicated. Processes keep on disk how far they are and say it to each new leader, and what is wished says the
-//! command that wishes it, again and again. When it ends, everybody stays where he is: that is no worse than any other moment on the
-//! way, and another run goes on from there.
+//! Nothing here is replicated. Each process persists its stage and reports it to every new leader, and the operator's
+//! command keeps repeating the requested direction. If that command stops, all processes stay at their stage, which is
+//! safe, and a later run continues from there.
 
 use std::{
     cmp::{max, min},
@@ -16,50 +16,51 @@ use std::{
 
 use pflex_common::{certificate::Part, net::identity::Encryption};
 
-/// Who has not said anything for so long is taken for down.
+/// A process that has not polled for this long counts as down.
 const SILENT: Duration = Duration::from_secs(15);
-/// A wish that is not repeated is none.
+/// A migration request expires unless it is repeated within this time.
 const WISHED: Duration = Duration::from_secs(10);
-/// Consoles that are remembered; a cluster has one or two.
+/// The maximum number of tracked consoles; a cluster usually has one or two.
 const MAX_CONSOLES: usize = 64;
 
-/// How far a process is; none speaks plain text.
+/// A process's TLS stage. `None` is plain text.
 pub(super) type Stage = Option<Encryption>;
 
-/// Who says how far it is.
+/// A process that takes part in the migration.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Process {
-    /// One that the cluster knows.
+    /// A registered component, by kind and id.
     Member(Part, u64),
-    /// One that only reads, and comes and goes as it likes. By its name.
+    /// A console, by name. Consoles only read, and may come and go at any time.
     Console(String),
 }
 
-/// What is wished.
+/// The requested direction of the migration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Wish {
     On,
     Off,
 }
 
-/// What a process has said, and was told. It is somewhere in between: the answer may still be on its way.
+/// The range between a process's reported stage and the stage that it was sent. It may be at either, because the reply
+/// may be in flight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Heard {
     pub(super) least: Stage,
     pub(super) most: Stage,
-    /// Only its configuration changes how far it is.
+    /// The stage is pinned by the process's configuration.
     pub(super) configured: bool,
     at: Instant,
 }
 
-/// Where those go that are not there yet.
+/// The stage to which processes should advance or roll back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Aim {
     Up(Stage),
     Down(Stage),
 }
 
-/// What the leader of one term knows.
+/// The migration state of one leader term.
 #[derive(Debug, Default)]
 pub(super) struct Switch {
     term: u64,
@@ -68,7 +69,7 @@ pub(super) struct Switch {
 }
 
 impl Switch {
-    /// What was heard in another term is worth nothing: another leader may have told the processes something since.
+    /// Resets the state if the term changed, because another leader may have sent the processes other stages since.
     pub(super) fn in_term(&mut self, term: u64) -> &mut Self {
         if self.term != term {
             *self = Self { term, ..Self::default() };
@@ -76,7 +77,7 @@ impl Switch {
         self
     }
 
-    /// A process says how far it is, and hears where it may go now. `leader` is who answers.
+    /// Records a process's reported stage and returns the stage that it should adopt. `leader` is this MDM.
     pub(super) fn says(
         &mut self,
         who: Process,
@@ -102,8 +103,8 @@ impl Switch {
         match self.aim(now) {
             Some(Aim::Up(to)) => max(stage, to),
             Some(Aim::Down(to)) => min(stage, to),
-            // Who was away while the others went on follows them. The leader went where it is because it may be there, so
-            // everybody may.
+            // With no migration running, a process that was offline catches up to the leader's stage. That stage was
+            // safe for the leader, so it is safe for all.
             None => match self.heard.get(leader).filter(|leader| !leader.configured) {
                 Some(leader) => max(stage, leader.least),
                 None => stage,
@@ -111,7 +112,7 @@ impl Switch {
         }
     }
 
-    /// Has everybody take the next step, if `all` are far enough. Who is silent, or configured to stay, holds up the others.
+    /// Sets the next target stage, one step beyond the slowest of `all`. A silent or pinned process blocks the others.
     pub(super) fn wishes<'a>(&mut self, wish: Wish, all: impl Iterator<Item = &'a Process>, now: Instant) {
         let heard: Option<Vec<Heard>> = all.map(|process| self.of(process, now)).collect();
         let aim = heard.and_then(|heard| match wish {
@@ -121,18 +122,18 @@ impl Switch {
         self.aim = aim.map(|aim| (aim, now));
     }
 
-    /// What a process has said lately; none: nothing.
+    /// Returns a process's latest report, or `None` if there is no recent one.
     pub(super) fn of(&self, process: &Process, now: Instant) -> Option<Heard> {
         self.heard.get(process).copied().filter(|heard| !heard.is_silent(now))
     }
 
-    /// Those consoles that are there.
+    /// Returns the consoles that have polled recently.
     pub(super) fn consoles(&self, now: Instant) -> impl Iterator<Item = &Process> {
         let here = self.heard.iter().filter(move |(_, heard)| !heard.is_silent(now));
         here.map(|(process, _)| process).filter(|process| matches!(process, Process::Console(_)))
     }
 
-    /// Whether processes are on their way, and ask often.
+    /// Returns whether a migration is running, during which processes poll more often.
     pub(super) fn is_moving(&self, now: Instant) -> bool {
         self.aim(now).is_some()
     }
@@ -143,7 +144,7 @@ impl Switch {
 }
 
 impl Heard {
-    /// How long ago it has said so.
+    /// Returns the age of the report.
     pub(super) fn age(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.at)
     }
@@ -183,18 +184,18 @@ mod tests {
         Process::Member(Part::Sds, number as u64)
     }
 
-    /// Processes that ask leaders, of which one follows another, while somebody wishes this or that.
+    /// A simulated cluster with changing leaders and random migration requests.
     struct Cluster {
         now: Instant,
-        /// As on disk: who is down comes back with it.
+        /// The persisted stages, which survive a restart.
         stages: [Stage; PROCESSES],
         down: [bool; PROCESSES],
-        /// Of each as a leader.
+        /// Each process's state as leader.
         known: [Switch; PROCESSES],
         leader: usize,
         term: u64,
         wish: Option<Wish>,
-        /// A planted bug: who starts again has forgotten how far it was.
+        /// A planted bug: a restarted process loses its stage.
         forgets: bool,
     }
 
@@ -236,7 +237,7 @@ mod tests {
             }
         }
 
-        /// Two of which one connects in a way that the other one does not take.
+        /// Finds two stages in use such that a process at the first cannot connect to one at the second.
         fn strangers(&self) -> Option<(Stage, Stage)> {
             let fails = |from: Stage, to: Stage| match from {
                 None | Some(Encryption::Accept) => to == Some(Encryption::Require),

@@ -1,4 +1,4 @@
-//! Callers that are known by a certificate, at the gate and at the services behind it.
+//! Tests of authentication by certificate and token, at the gate and in the services behind it.
 
 use pflex_common::{
     certificate::{Leaf, Member, Part},
@@ -39,7 +39,7 @@ const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(0xc105));
 const HOUR_MS: u64 = 3_600_000;
 const ADD_NODE: &str = "/pflex.v1.Cluster/AddNode";
 
-/// The one member of a secured cluster, and who signs for it.
+/// A secured cluster with a single MDM, and its CA.
 struct Secured {
     api: Api,
     signer: Signer,
@@ -105,7 +105,7 @@ impl Secured {
         self.api.admit("/pflex.v1.Admin/ListVolumes", &headers, &Extensions::new())
     }
 
-    /// The other end of a connection that shows a certificate for this process.
+    /// Returns a peer that presents a certificate for this component.
     fn peer(&self, part: Part, id: u64) -> Peer {
         let key = PublicKey::of(&public_key()).unwrap();
         let chain = self.signer.sign(&key, Member { cluster: CLUSTER, part, id }, &[], now()).unwrap();
@@ -113,7 +113,7 @@ impl Secured {
         Peer::new(None, None).certified(Some(&certificate))
     }
 
-    /// What becomes of a request for `path` by who shows a certificate for this.
+    /// Runs admission for a request to `path` from a peer with this component's certificate.
     fn admits(&self, part: Part, id: u64, path: &str) -> Result<Caller, Status> {
         let mut extensions = Extensions::new();
         extensions.insert(self.peer(part, id));
@@ -146,7 +146,7 @@ async fn a_servers_certificate_logs_nobody_in_as_the_owner() {
     };
     let refused = code(Part::Sds).await.unwrap_err();
     assert_eq!(status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
-    // Who has a member's key needs no password.
+    // The holder of an MDM's private key needs no password.
     code(Part::Mdm).await.unwrap();
 }
 
@@ -164,7 +164,7 @@ async fn a_removed_mdm_is_a_stranger_until_it_is_added_again() {
         }
     }
     cluster.does(Body::CloseAccess(proto::CloseAccess { open: false })).await;
-    // Nor does another one that is no member bring it back.
+    // Another MDM that is not a member cannot re-add the removed one either.
     let other = cluster.admits(Part::Mdm, 4, ADD_NODE).unwrap();
     let refused = other.scope(async { cluster.api.adds_itself(3) }).await.unwrap_err();
     assert_eq!(status::reason(&refused), Some(Reason::NotAllowed));
@@ -317,7 +317,7 @@ async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_curren
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_tokens_expire_while_the_cluster_is_off() {
     let cluster = Secured::start().await;
-    // As release 0.3.0 makes them, and with a lifetime.
+    // A token in the format of release 0.3.0, and one with an embedded lifetime.
     for secret in [[1; 32], bearer::with_lifetime([2; 32], HOUR_MS)] {
         let late = cluster.join_request(2 * HOUR_MS, secret, &public_key()).await;
         let refusal = cluster.api.join(Request::new(late)).await.unwrap_err();

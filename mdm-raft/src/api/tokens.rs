@@ -25,9 +25,9 @@ use crate::{
     },
 };
 
-/// Rows of one list answer; more are asked for by volume.
+/// The maximum number of rows per list reply; filter by volume to see others.
 const MAX_ROWS: usize = 10_000;
-/// What a list without a limit gives.
+/// The default number of rows per list reply.
 const DEFAULT_ROWS: usize = 1_000;
 const SECRET_BYTES: usize = 32;
 
@@ -50,7 +50,7 @@ impl Tokens for Api {
             let signed = |id: u64| state.token(TokenId(id)).and_then(|record| sign(state, cluster, record));
             let tokens = issued.token_ids.iter().filter_map(|id| signed(*id)).collect();
             let planned = issued.planned.iter().map(|planned| {
-                // A record that is gone already has been crowded out: asked for again, it is issued again.
+                // The record may already have been evicted; the client then requests a new token.
                 let token = signed(planned.token_id).map(|issued| issued.token).unwrap_or_default();
                 PlannedToken { token, why: planned.why.clone() }
             });
@@ -82,7 +82,7 @@ impl Tokens for Api {
         Ok(Response::new(AckTokensReply {}))
     }
 
-    /// Only the registered process of an SDS gets the secrets.
+    /// Returns the token signing secrets, but only to the registered process of an SDS.
     async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<KeysReply>, Status> {
         let request = request.into_inner();
         self.speaks_for_itself(Part::Sds, request.sds_id)?;
@@ -136,7 +136,7 @@ impl Tokens for Api {
             anchor: hexadecimal(chain.anchor),
             head: hexadecimal(chain.head),
         };
-        // A quarter of a million hashes: not on a thread that serves others.
+        // Up to a quarter of a million hashes, so keep them off the async workers.
         let audited = tokio::task::spawn_blocking(audit).await;
         audited.map(Response::new).map_err(|error| status::status(Reason::Internal, error.to_string()))
     }
@@ -147,7 +147,7 @@ fn hexadecimal(link: Link) -> String {
 }
 
 impl Api {
-    /// Makes a new generation of the secret. The leader's upkeep does the rest.
+    /// Creates a new generation of the token signing secret. The leader's reconciler completes the rotation.
     pub(super) async fn make_secret(&self, request: RotateSecretRequest) -> Result<RotateSecretReply, Status> {
         self.leading()?;
         let mut secret = vec![0; SECRET_BYTES];
@@ -160,7 +160,7 @@ impl Api {
         }
     }
 
-    /// Every generation of the secret and what it is doing, oldest first.
+    /// Returns the rotation state of each generation of the secret, oldest first.
     pub(super) fn key_states(&self, state: &State) -> Vec<SecretKeyState> {
         let (signing, next, retiring) =
             (state.cluster().map(|cluster| cluster.newest_key), state.next_key(), state.retiring_key());
@@ -177,14 +177,14 @@ impl Api {
 }
 
 impl Api {
-    /// A client of a build that knows no encryption would write plain text into an encrypted volume, and take what is there for
-    /// its data. It asks for no tokens of such volumes, and is told why.
+    /// Removes encrypted volumes from the request of a client without encryption support, and returns the refusals.
+    /// Such a client would write plain text to the volume and read ciphertext as data.
     fn take_out_encrypted(&self, request: &mut IssueTokensRequest) -> Vec<TokenRefusal> {
         let why = "it is encrypted, and this client is of a build that knows no encryption";
         self.look(|state| {
             let is_encrypted =
                 |id: u64| state.volume(VolumeId(id)).is_some_and(|volume| !volume.wrapped_key.is_empty());
-            // Their answers come in the order of the plans, so these keep their place and name no volume.
+            // Results are matched to plans by position, so keep these plans but clear their volume id.
             request.plans.iter_mut().filter(|plan| is_encrypted(plan.volume_id)).for_each(|plan| plan.volume_id = 0);
             let refused = request.volume_ids.extract_if(.., |id| is_encrypted(*id));
             refused.map(|volume_id| TokenRefusal { volume_id, why: why.to_owned() }).collect()
@@ -197,7 +197,7 @@ fn plan(plan: IoPlan) -> proto::IoPlan {
     proto::IoPlan { volume_id, device_id, operation_id, write, from_byte, to_byte }
 }
 
-/// The signed token of a record: a pure function of it and the secret, so a retry signs the same bytes.
+/// Signs the token of a record. Deterministic given the secret, so a retry returns the same bytes.
 fn sign(state: &State, cluster: ClusterId, record: &IoToken) -> Option<IssuedToken> {
     let secret = Secret::new(record.key, &state.secret(record.key)?.0);
     let token = Token {

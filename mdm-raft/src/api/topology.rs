@@ -1,4 +1,4 @@
-//! Fault sets, names, devices, maintenance, drains, and what a rebalance moves.
+//! The `Topology` service: fault sets, renaming, devices, maintenance, drains and rebalancing.
 
 use std::collections::BTreeSet;
 
@@ -106,7 +106,7 @@ impl Topology for Api {
         let (pgs, out_of_service, bytes_per_copy) =
             (inputs.pgs.clone(), inputs.out_of_service.clone(), inputs.bytes_per_copy);
         let copies = (inputs.groups.len() * inputs.copies) as u32;
-        // Thousands of groups over hundreds of devices take a while: nobody else waits for it.
+        // Planning thousands of PGs over hundreds of devices is slow, so keep it off the async workers.
         let plan = tokio::task::spawn_blocking(move || inputs.plan()).await;
         let plan = plan.map_err(|why| status::status(Reason::Internal, why.to_string()))?.ok_or_else(|| {
             let what = format!(
@@ -141,7 +141,7 @@ impl Topology for Api {
         };
         let body = Body::Rebalance(proto::Rebalance { pool: pool.clone(), planned, cancel });
         self.propose_once(request, body).await?;
-        // A pool that holds nothing has none.
+        // An unused pool has no data to move.
         let used = self.look(|state| state.pool_by_name(&pool).is_some_and(|pool| pool.used));
         Ok(Response::new(pb::RebalanceReply { moves: if used { planned } else { 0 } }))
     }
@@ -211,7 +211,7 @@ impl Topology for Api {
     }
 }
 
-/// What a plan is made from, taken from one state.
+/// The inputs of a rebalance plan, read from one revision of the state.
 #[derive(Default)]
 struct Inputs {
     pgs: Vec<PgId>,
@@ -245,7 +245,8 @@ impl Inputs {
     }
 }
 
-/// What all copies of each pool hold, where its devices have reported. With it the command checks again, in the log's order.
+/// Returns the bytes used by all replicas of each pool whose devices have reported. The command uses them to check
+/// capacity again when it is applied.
 fn used_of_pools(state: &State, facts: &DeviceFacts) -> Vec<proto::PoolUse> {
     let row = |pool: &Pool| {
         let space = state.pool_space(pool, facts);

@@ -1,4 +1,4 @@
-//! Logins, people and keys (`proto/pflex/users.proto`).
+//! The `Users` service: logins, users and API keys (`proto/pflex/users.proto`).
 
 use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
@@ -38,7 +38,7 @@ impl Users for Api {
         let told = address.parse().ok().filter(|_| peer.as_ref().is_some_and(Peer::may_be_a_console));
         let address: Option<IpAddr> = told.or_else(|| peer.as_ref().and_then(Peer::address));
         let from = address.map_or_else(|| "nowhere".to_owned(), |address| address.to_string());
-        // Only the leader knows who guessed, and opens logins.
+        // Only the leader has the login throttling state and can create a login.
         self.leading_and_caught_up()?;
         let (known, code_id) = if code.is_empty() {
             self.may_guess(&user, address)?;
@@ -48,7 +48,7 @@ impl Users for Api {
             });
             let (found, stored) = found.unzip();
             let right = passwords::verify(password, stored).await?;
-            // Guesses that were sent together all passed the first check.
+            // Check again: concurrent attempts all passed the first check.
             self.may_guess(&user, address)?;
             let Some(found) = found.filter(|found| right && !found.disabled) else {
                 self.guesses().wrong(&user, address, Instant::now());
@@ -128,7 +128,7 @@ impl Users for Api {
     }
 
     async fn who_am_i(&self, _: Request<pb::WhoAmIRequest>) -> Result<Response<pb::WhoAmIReply>, Status> {
-        // One that is behind would take somebody for a stranger who has just logged in.
+        // A lagging MDM would report a user who has just logged in as unauthenticated.
         self.leading_and_caught_up()?;
         let (caller, now) = (Caller::of_request(), self.log_time());
         let open = !self.look(|state| state.is_closed());
@@ -148,7 +148,7 @@ impl Users for Api {
         _: Request<pb::CreateLoginCodeRequest>,
     ) -> Result<Response<pb::CreateLoginCodeReply>, Status> {
         let caller = Caller::of_request();
-        // A key may do less than its user, and a login with the code would have all that the user has.
+        // An API key may have a lower role than its user, but a login with the code would get the user's full role.
         if let Who::Known(known) = &caller.who
             && self.look(|state| state.is_key(known.credential))
         {
@@ -205,7 +205,7 @@ impl Users for Api {
             }
             let stored = self.look(|state| state.password_of(user.id).map(ToOwned::to_owned));
             let right = passwords::verify(old_password, stored).await?;
-            // A stolen login must not be a way to guess the password without a pause.
+            // Throttle here too, so that a stolen login cannot be used to brute-force the password.
             self.may_guess(&user.name, address)?;
             if !right {
                 self.guesses().wrong(&user.name, address, Instant::now());
@@ -247,7 +247,8 @@ impl Users for Api {
         let user = caller.makes_for().map_err(|refusal| self.refuse(&caller.name(String::new()), refusal))?;
         let secret = self.repeatable(request, "key")?;
         let secret = if valid_ms == 0 { secret } else { bearer::with_lifetime(secret, valid_ms) };
-        // Apply knows only log time, and would keep the name of an expired key taken.
+        // The state machine knows only log time, and would keep the name of a key that expired by the wall clock
+        // reserved.
         let now = self.log_time();
         if self.look(|state| is_expired_key(state, &name, now)) {
             self.propose(None, Body::DeleteKey(proto::DeleteKey { name: name.clone() })).await?;
@@ -281,7 +282,7 @@ impl Users for Api {
         let pb::SetAccessRequest { request, open, dry_run } = request.into_inner();
         let (_, (was_open, shut_out)) =
             self.read(false, |state| (!state.is_closed(), state.only_found_elsewhere())).await?;
-        // Where every host must show a certificate, that is what it is known by.
+        // When TLS is required, remote processes are authenticated by certificate and none is locked out.
         let shut_out = if open || identity::is_required() { Vec::new() } else { shut_out };
         if !dry_run {
             if let Some(first) = shut_out.first() {
@@ -313,7 +314,7 @@ impl Api {
         Err(status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// Whom a token stands for that came in a request and not in its metadata.
+    /// Authenticates a token that came in the request body rather than in the metadata.
     fn by_secret(
         &self,
         token: &str,
@@ -340,8 +341,8 @@ impl Api {
         self.look(|state| state.user_by_name(name).cloned()).ok_or_else(|| error::not_found("user", name))
     }
 
-    /// 32 bytes that nobody can guess, and that are the same when the same request comes again: its answer must fit what the
-    /// first one stored. Another member makes others, and then the state says that the number was used before.
+    /// Derives 32 unpredictable bytes that are the same on a retry, so that the reply matches what the first attempt
+    /// stored. Another MDM derives different bytes, and the state machine then rejects the request id as already used.
     pub(super) fn repeatable(&self, request: Option<RequestId>, what: &str) -> Result<[u8; 32], Status> {
         let id = request.unwrap_or_default();
         let mut context = hmac::Context::with_key(self.salt());
@@ -352,7 +353,7 @@ impl Api {
     }
 }
 
-/// The number of what a command has made.
+/// Extracts the id of the object that a command created.
 pub(super) fn made((_, answer): (Revision, Answer)) -> Result<u64, Status> {
     match answer {
         Answer::Created(created) => Ok(created.id),

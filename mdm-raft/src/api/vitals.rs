@@ -1,4 +1,4 @@
-//! How components have been: samples, and the last starts of each.
+//! The `Vitals` service: sampled metrics and the recent registrations of each component.
 
 use pflex_proto::pb::{
     self, ComponentKind, HeartbeatSample, RegistrationsReply, RegistrationsRequest, Sample, SampledMetric,
@@ -13,7 +13,7 @@ use crate::state::{
     model::{ClusterMetrics, Component, Kind},
 };
 
-/// Samples of one reply, without a word about it: an hour.
+/// The default number of samples per reply: one hour.
 const DEFAULT_SAMPLES: usize = 60;
 
 #[tonic::async_trait]

@@ -1,4 +1,5 @@
-//! Answers that go on: a watch may last for months, and the login or key by which it was opened does not have to.
+//! Ends a streaming response when its credential expires or is revoked. A watch can run for months and outlive its
+//! login or API key.
 
 use std::{
     pin::Pin,
@@ -15,7 +16,7 @@ use tonic::{Status, body::Body, codegen::http::HeaderMap};
 use super::{Api, access::flaw_words};
 use crate::state::model::CredentialId;
 
-/// How often is looked whether the caller is still known.
+/// The interval between credential checks.
 const LOOK: Duration = Duration::from_secs(1);
 
 struct Watched {
@@ -25,7 +26,7 @@ struct Watched {
     looks: Interval,
 }
 
-/// An answer that ends when this login or key does.
+/// Wraps a response body so that it ends when `credential` becomes invalid.
 pub(super) fn watched(answer: Body, api: Api, credential: CredentialId) -> Body {
     let mut looks = tokio::time::interval_at(tokio::time::Instant::now() + LOOK, LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -41,7 +42,7 @@ impl http_body::Body for Watched {
             let now = self.api.log_time();
             if let Err(flaw) = self.api.look(|state| state.is_in_force(self.credential, now)) {
                 let over = status::status(Reason::NotLoggedIn, flaw_words(flaw));
-                // In trailers, as gRPC ends an answer in words; there may be no second end.
+                // gRPC sends the final status in trailers. Drop the inner body so that it cannot send trailers too.
                 self.answer = Body::empty();
                 let mut trailers = HeaderMap::new();
                 over.add_header(&mut trailers)?;

@@ -1,8 +1,8 @@
-//! Callers that have followed the cluster further than these MDMs have ever been (S18).
+//! Detects that the MDMs were rolled back to older files, from callers that have seen newer history (S18).
 //!
-//! Whoever follows the cluster names in each call the newest point that it has seen. A leader that lacks that point was given
-//! files of before, and so were enough others to elect it. It refuses such callers, so that nothing they hold is changed by a
-//! cluster that forgot it, and says so in its status as long as they ask.
+//! Each component sends the newest history point that it has seen with every call. If the leader lacks that point, it
+//! and enough members to elect it were started from older files. It refuses such callers, so that a cluster that forgot
+//! their data cannot change it, and reports the problem in its status while they keep calling.
 
 use std::{
     collections::BTreeMap,
@@ -19,32 +19,32 @@ use tonic::{Status, metadata::MetadataMap};
 use super::Api;
 use crate::state::{State, model::Verdict};
 
-/// Callers told apart; more say nothing more.
+/// The maximum number of tracked callers.
 const MOST: usize = 64;
-/// Of those, named in the status.
+/// The maximum number of callers listed in the status.
 const NAMED: usize = 4;
-/// Who is refused asks again within a second or two; one that does not has found the right MDMs, or ended.
+/// How long a refused caller is remembered. It retries within seconds unless it has found the right MDMs or exited.
 const FRESH: Duration = Duration::from_secs(10);
 
-/// Nobody else was elected while a majority answered within this time.
+/// No other leader can have been elected if a majority has responded within this time.
 const SHORTEST_ELECTION: Duration = Duration::from_millis(300);
 
-/// Whether this member has a point that a caller followed.
+/// Whether this MDM's history contains the point that a caller has seen.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Finding {
     Has,
-    /// Others cannot have it either: the files here are older.
+    /// The point is definitely missing: this MDM's files are older than the cluster.
     Lacks,
-    /// The caller is to ask again, here or elsewhere.
+    /// Undecided; the caller should retry, here or at another MDM.
     Unsure,
 }
 
-/// See the module.
+/// The callers recently refused because they have seen history that this MDM lacks.
 #[derive(Default)]
 pub(crate) struct Witnesses {
     refused: Mutex<BTreeMap<String, (Followed, Instant)>>,
-    /// The newest point that was found here: one of the same leadership that is not later needs no look at the state, which may
-    /// be busy applying.
+    /// The newest point verified so far. Points up to it from the same leadership are accepted without locking the
+    /// state, which may be busy applying.
     known: Mutex<Followed>,
 }
 
@@ -70,7 +70,7 @@ impl Witnesses {
         }
     }
 
-    /// Those that were refused lately, and what they have followed.
+    /// Returns the recently refused callers and the history point of each.
     fn lately(&self, now: Instant) -> Vec<(String, Followed)> {
         let refused = self.refused();
         let fresh = refused.iter().filter(|(_, (_, at))| now.duration_since(*at) < FRESH);
@@ -79,7 +79,7 @@ impl Witnesses {
 }
 
 impl Api {
-    /// Refuses a caller that has followed what this member lacks.
+    /// Refuses a caller that has seen history that this MDM lacks.
     pub(crate) fn has_what_was_followed(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let text = |key| metadata.get(key).and_then(|value| value.to_str().ok());
         let Some(point) = text(status::FOLLOWED).and_then(|text| text.parse::<Followed>().ok()) else { return Ok(()) };
@@ -122,28 +122,29 @@ impl Api {
         let (verdict, newest) = self.look(|state| (state.judge_followed(point), state.newest_leadership()));
         match verdict {
             Verdict::Has => Finding::Has,
-            // What another leadership made in place of a revision that is here never comes any more.
+            // The histories diverged: a different leadership wrote this revision here, so the caller's can never
+            // arrive.
             Verdict::Parted => Finding::Lacks,
             Verdict::Behind => {
                 let last_log = self.group().status().last_log;
                 if last_log.is_some_and(|last| point.revision.get() <= last) {
-                    // The log has an entry of that number, which is not applied yet. It is the one that was followed if the same
-                    // leadership made both. One that began before this process did may have gone on elsewhere, while the files
-                    // here were put back.
+                    // The log has an unapplied entry at that index. It is the caller's entry if the same leadership
+                    // wrote both. But a leadership that began before this process started may have continued elsewhere
+                    // while the files here were rolled back.
                     let began_since = newest.is_some_and(|newest| {
                         newest.mark == point.leadership && newest.from.get() > self.group().log_at_start()
                     });
                     return if began_since { Finding::Has } else { Finding::Unsure };
                 }
-                // A member that lags does not know the newest revisions yet, nor does a leader that was cut off and replaced; one
-                // that a majority follows has everything that was ever committed.
+                // A lagging member or a deposed leader may just not have the newest revisions yet. A leader with a
+                // current majority has every committed entry.
                 let leads = self.leading().is_ok() && self.group().silence() < SHORTEST_ELECTION;
                 if leads { Finding::Lacks } else { Finding::Unsure }
             }
         }
     }
 
-    /// Why this cluster is not the one that its servers and clients know, if that is so.
+    /// Returns a health reason if the MDMs' files are older than the history that others have seen.
     pub(crate) fn missing_history(&self) -> Option<String> {
         if let Some(committed) = self.group().lacks_since_return() {
             return Some(format!(

@@ -1,4 +1,5 @@
-//! Rebuilds and snapshots, as the state records them. How fast rebuilds are only the leader knows, from the beats.
+//! The `Work` service: rebuild jobs and snapshots from the replicated state. Only the leader knows rebuild rates, from
+//! heartbeats.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +37,7 @@ impl Work for Api {
                     "" => None,
                     name => Some(state.pool_by_name(name).ok_or_else(|| error::not_found("pool", name))?.id),
                 };
-                // By pool, from the devices that fill copies in it.
+                // Sum the resync progress of each pool's devices.
                 let mut filling: BTreeMap<PoolId, Resync> = BTreeMap::new();
                 for (device, resync) in &beats {
                     let Some(pool) = state.device(*device).and_then(|device| device.pool) else { continue };
@@ -124,7 +125,7 @@ fn rebuild_row(state: &State, job: &Job, now: LogTime, filling: Option<Resync>) 
         kind: job.kind.to_string(),
         copies_left: match job.kind {
             JobKind::Rebuild => state.missing_in(job.pool).filter(|_| open).map_or(0, |missing| missing.total()),
-            // One of each group.
+            // One replica per PG.
             JobKind::Drain | JobKind::Rebalance => job.groups_left.into(),
         },
         bytes_left: filling.map(|filling| filling.left_bytes),

@@ -17,10 +17,10 @@ use crate::{
     },
 };
 
-/// What the last beats said of disks.
+/// Disk fault counters and scrub progress from the latest heartbeats.
 type Disks = BTreeMap<DeviceId, (DeviceFaults, HeardScrub)>;
 
-/// The one with this name, or all; nothing at all with a name is an error of the caller.
+/// Returns the row called `name`, or all rows if `name` is empty. An unknown name is a not-found error.
 fn named<T>(kind: &str, name: &str, one: Option<T>, all: impl Iterator<Item = T>) -> Result<Vec<T>, Status> {
     match (name, one) {
         ("", _) => Ok(all.collect()),
@@ -62,8 +62,8 @@ impl Api {
         Ok(pb::ListPoolsReply { pools: rows? })
     }
 
-    /// Devices in service of a pool whose server has not put the newest configurations of its groups into force, as far as
-    /// its beats say. A leader that has not heard a server yet takes it for one that has not.
+    /// Counts the pool's live devices whose server, according to its heartbeats, has not applied the pool's newest PG
+    /// configurations. A server that has not yet sent this leader a heartbeat counts as lagging.
     fn to_follow(&self, state: &State, pool: &Pool) -> u32 {
         let newest = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
         let here = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive);
@@ -92,7 +92,7 @@ impl Api {
             .read(request.stale, |state| {
                 let rows =
                     named("sdc", &name, state.sdc_by_name(&state.resolve(EntityKind::Sdc, &name)), state.all_sdcs())?;
-                // One look at the mappings for all clients: there may be millions.
+                // One pass over the mappings for all clients, because there may be millions.
                 let mut volumes: BTreeMap<SdcId, u32> = BTreeMap::new();
                 state.all_mappings().for_each(|mapping| *volumes.entry(mapping.sdc).or_default() += 1);
                 let row = |sdc: &crate::state::model::Sdc| pb::SdcRow {
@@ -174,7 +174,7 @@ fn pool_row(state: &State, pool: &Pool, facts: &DeviceFacts, disks: &Disks) -> p
     }
 }
 
-/// Of one that is under way, what the devices say of their parts.
+/// Converts a pool's scrub status. For a running scrub, adds the progress that the devices report.
 fn scrub_of(state: &State, pool: &Pool, scrub: PoolScrub, disks: &Disks) -> pb::PoolScrub {
     let mut found = scrub.found;
     if scrub.runs() {
@@ -197,7 +197,7 @@ fn scrub_of(state: &State, pool: &Pool, scrub: PoolScrub, disks: &Disks) -> pb::
     }
 }
 
-/// How many placement groups a server has a part in.
+/// The number of placement groups of a server, by replica role.
 #[derive(Clone, Copy, Default)]
 struct Groups {
     primary: u32,
@@ -205,7 +205,7 @@ struct Groups {
     joining: u32,
 }
 
-/// One look at the groups for all servers: there may be millions.
+/// Counts PGs for all servers in one pass, because there may be millions.
 fn groups_of_servers(state: &State) -> BTreeMap<SdsId, Groups> {
     let mut groups: BTreeMap<SdsId, Groups> = BTreeMap::new();
     let server = |device: DeviceId| state.device(device).map(|device| device.sds);
@@ -213,7 +213,7 @@ fn groups_of_servers(state: &State) -> BTreeMap<SdsId, Groups> {
         if let Some(sds) = pg.config.primary.and_then(server) {
             groups.entry(sds).or_default().primary += 1;
         }
-        // A server counts once, however many of its devices have a copy.
+        // A server counts once, however many of its devices hold a replica.
         let in_sync: BTreeSet<SdsId> = pg.config.in_sync.iter().map(|member| member.sds).collect();
         in_sync.into_iter().for_each(|sds| groups.entry(sds).or_default().in_sync += 1);
         let joining: BTreeSet<SdsId> = state.joiners(pg).map(|device| device.sds).collect();

@@ -1,5 +1,5 @@
-//! What operators ask for. Each call makes one command; names are resolved when it is applied, so nothing can change in
-//! between.
+//! The `Admin` service for operators. Each change is one Raft command. Names are resolved when the command is applied,
+//! so a lookup cannot race with another change.
 
 mod capacity;
 mod copies;
@@ -14,14 +14,14 @@ use tonic::{Request, Response, Status};
 use super::{Api, convert, error};
 use crate::command::{Answer, Body, proto};
 
-/// Copies of a pool whose creator does not say.
+/// The default number of copies of a pool.
 const DEFAULT_COPIES: u32 = 2;
-/// Placement groups of a pool whose creator does not say: some twenty per device in a small cluster, so that shares come
-/// out even and a lost device is rebuilt from all others.
+/// The default PG count of a pool: about twenty per device in a small cluster, so that data spreads evenly and all
+/// other devices take part in a rebuild.
 const DEFAULT_PGS: u32 = 64;
 
 impl Api {
-    /// Creates an object and returns its id; an existing one's when the caller allows that.
+    /// Creates an object and returns its id, or the existing object's id if the command has `if_not_exists`.
     pub(super) async fn create(&self, request: Option<RequestId>, body: Body) -> Result<u64, Status> {
         match self.propose_once(request, body).await? {
             (_, Answer::Created(created)) => Ok(created.id),
@@ -45,9 +45,9 @@ impl Admin for Api {
     async fn create_domain(&self, request: Request<pb::CreateDomainRequest>) -> Result<Response<pb::Domain>, Status> {
         let pb::CreateDomainRequest { request, name, if_not_exists } = request.into_inner();
         let body = Body::CreateDomain(proto::CreateDomain { name: name.clone(), if_not_exists });
-        // Wide enough for its own counter: ids of this space were given out as 32 bits.
+        // The cast is lossless: domain ids are allocated as 32 bits.
         let id = self.create(request, body).await? as u32;
-        // Gone again already, when this is a late retry: then what is known of it is its id and name.
+        // On a late retry the domain may already be deleted; then only its id and name are returned.
         let row = self.look(|state| state.domain(id.into()).map(convert::domain));
         Ok(Response::new(row.unwrap_or(pb::Domain { id, name })))
     }

@@ -1,7 +1,7 @@
-//! Waiting until no SDS accepts the old tokens of a volume any more (S20).
+//! Waits until no SDS accepts a volume's revoked tokens (S20).
 //!
-//! An SDS confirms by the revision in its beats: it says a revision once it is in force and older admissions have
-//! drained. One that is not heard is waited for only so long; its tokens end by themselves.
+//! An SDS confirms through the map revision in its heartbeats: it reports a revision once it has applied it and IO
+//! admitted earlier has drained. The wait for a silent SDS is bounded, because the tokens expire anyway.
 
 use std::time::Duration;
 
@@ -9,13 +9,15 @@ use pflex_proto::ids::{ProcessId, Revision, SdsId, VolumeId};
 
 use crate::api::Api;
 
-/// Just over one beat. Below the time a client gives one attempt: its retry would only ask the same again.
+/// Just over one heartbeat interval, and below the client's timeout per attempt, whose retry would only repeat the
+/// wait.
 const WAIT: Duration = Duration::from_millis(1_200);
 
 impl Api {
-    /// Waits a little for every SDS that may serve the volume; returns the names of those that have not confirmed.
+    /// Waits up to `WAIT` for every SDS that may serve the volume to apply `revision`. Returns the names of those that
+    /// have not.
     pub(super) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
-        // Servers hear only of revisions that change the map, and a repeated command changes nothing.
+        // Servers receive only revisions that change the map, and a repeated command changes nothing.
         let revision = revision.min(self.group().map_revision());
         let mut beats = self.liveness().beats();
         let deadline = tokio::time::Instant::now() + WAIT;
@@ -27,7 +29,7 @@ impl Api {
                 .filter(|(sds, process, ..)| self.liveness().applied(*sds, *process).is_none_or(|at| at < revision))
                 .map(|(_, _, name, alive)| (name, alive))
                 .collect();
-            // One that is lost will not answer now; it is named, not waited for.
+            // A server that is down is listed in the result but not waited for.
             let worth_waiting = unconfirmed.iter().any(|(_, alive)| *alive);
             let next_beat = tokio::time::timeout_at(deadline, beats.changed());
             if !worth_waiting || !matches!(next_beat.await, Ok(Ok(()))) {
@@ -36,8 +38,8 @@ impl Api {
         }
     }
 
-    /// The registered SDSs of the volume's domain; of all domains when the volume is gone. One without devices serves nothing,
-    /// and has no data thread that could confirm.
+    /// Returns the registered SDSs of the volume's domain, or of all domains if the volume is deleted. Skips an SDS
+    /// without devices: it serves no IO and has no data thread that could confirm.
     fn servers_of(&self, volume: VolumeId) -> Vec<(SdsId, ProcessId, String, bool)> {
         self.look(|state| {
             let pool = state.volume(volume).and_then(|volume| state.pool(volume.pool));

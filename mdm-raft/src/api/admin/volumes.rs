@@ -26,7 +26,7 @@ impl Api {
         Ok(self.volume_now(id, name))
     }
 
-    /// A command that answers with the id of the volume it changed.
+    /// Proposes a command that changes a volume, and returns the updated volume.
     pub(in crate::api) async fn change_volume(
         &self,
         request: Option<pb::RequestId>,
@@ -38,7 +38,8 @@ impl Api {
         }
     }
 
-    /// A mapping that is made, changed or ended. With rights that end it returns when they have.
+    /// Creates, changes or removes a mapping. If that revokes access, waits briefly for the servers to confirm; the
+    /// reply lists those that have not.
     pub(super) async fn change_mapping(
         &self,
         request: Option<pb::RequestId>,
@@ -72,7 +73,7 @@ impl Api {
         })
     }
 
-    /// The volume as it is here now; when it is gone again already (a late retry), what the caller knows anyway.
+    /// Returns the volume's current state, or only `id` and `name` if it is already deleted (a late retry).
     pub(in crate::api) fn volume_now(&self, id: u64, name: String) -> pb::Volume {
         let row = self.look(|state| state.volume(VolumeId(id)).map(|row| schedules::listed_volume(state, row)));
         row.unwrap_or_else(|| pb::Volume { id, name, ..pb::Volume::default() })

@@ -1,5 +1,5 @@
-//! The task that drives cuts and moves while this member leads. It wakes with each change of the map and each
-//! report of a server, so a cut takes round trips and no ticks.
+//! The leader's task that drives snapshot barriers and volume moves. It wakes on every map change and server report, so
+//! a barrier's latency depends on round trips and not on a timer.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -28,17 +28,17 @@ use crate::{
     },
 };
 
-/// For time-outs and retries. Also the pause after a command that had no effect.
+/// The poll interval for timeouts and retries. Also the pause after a command that had no effect.
 const TICK: Duration = Duration::from_millis(100);
 
-/// What a command is about. One command at a time is on its way for each.
+/// The barrier or move that a command applies to. Each has at most one command in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Subject {
     Cut(u64),
     Move(u64),
 }
 
-/// Until the process ends.
+/// Runs the driver whenever this MDM is the leader, until shutdown.
 pub(in crate::api) async fn run(api: Api) {
     let mut leader = api.group().leader();
     let leaderships = async {
@@ -55,7 +55,7 @@ pub(in crate::api) async fn run(api: Api) {
 }
 
 async fn lead(api: &Api) {
-    // Whatever earlier leaders began is applied by then, and gets another attempt.
+    // After this read barrier, all that earlier leaders started is applied and gets a new attempt.
     while api.group().read_barrier().await.is_err() {
         tokio::time::sleep(TICK).await;
     }
@@ -108,7 +108,7 @@ const fn subject_of(body: &Body) -> Option<Subject> {
     }
 }
 
-/// Proposes a command, and acts on a refusal. One whose outcome is not known is said again by a later look.
+/// Proposes a command and handles its rejection. If the outcome is unknown, a later poll proposes it again.
 async fn carry_out(api: &Api, body: Body) {
     if let Some(note) = api.unnoted_layer_support(&body) {
         propose(api, note).await;
@@ -129,7 +129,7 @@ async fn carry_out(api: &Api, body: Body) {
         Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
             let (id, now) = (AttemptId { cut: CutId(cut_id), attempt }, api.log_time());
             match refusal.code() {
-                // The tree has no room for a layer, and IO may be waiting for this cut.
+                // The volume tree is at its layer limit. Give up, because IO may be blocked on this barrier.
                 ErrorCode::Limit => api.servers().known().cuts.give_up(id, refusal.what),
                 _passing => api.servers().known().cuts.refused(id, refusal.what, now),
             }
@@ -142,7 +142,8 @@ async fn carry_out(api: &Api, body: Body) {
     }
 }
 
-/// The end of a tick's cut also deletes snapshots. If one of them must stay, the cut is abandoned and the scheduler takes another.
+/// Completes a scheduled snapshot's barrier, which also deletes old snapshots. If one of those must be kept, abandons
+/// the barrier; the scheduler starts another.
 async fn end_tick(api: &Api, cut: CutId, end: Body) -> Option<proto::Error> {
     let _exclusive = api.schedules().lock().await;
     if api.look(|state| state.cut(cut).is_some_and(|cut| retention::cut_deletes_too_much(state, cut))) {
@@ -152,8 +153,8 @@ async fn end_tick(api: &Api, cut: CutId, end: Body) -> Option<proto::Error> {
     propose(api, end).await
 }
 
-/// Returns the refusal, if there is one. The members are not asked for their versions: they were when the cut, the move or
-/// the schedule was begun, and one that hangs would hold up IO.
+/// Proposes `body` and returns its rejection, if any. Skips the members' version check: that ran when the barrier, move
+/// or schedule was created, and a hung member would block IO.
 async fn propose(api: &Api, body: Body) -> Option<proto::Error> {
     let outcome = api.group().propose(EncodedCommand::from(Command::internal(wall_ms(), body))).await;
     if outcome.is_err() {
@@ -163,7 +164,8 @@ async fn propose(api: &Api, body: Body) -> Option<proto::Error> {
 }
 
 impl Known {
-    /// L11: tells each server which trees the devices of its pools go by. Forgets devices and processes that are gone.
+    /// L11: sends each server the volume tree revision that each device of its pools has applied. Drops entries of
+    /// removed devices and components.
     fn tell_revisions(&mut self, state: &State) {
         if !std::mem::take(&mut self.has_untold_revisions) {
             return;

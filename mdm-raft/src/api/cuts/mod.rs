@@ -1,9 +1,9 @@
-//! The leader's side of cuts and moves: the streams of the servers, and what it has heard on them.
+//! The leader's side of snapshot barriers and volume moves: one stream per server, and the reports received on it.
 //!
-//! `driver` is the task that acts on open cuts and moves; what it does is decided in `upkeep::cuts`. Usage
-//! counts go to `liveness`. All of it is soft state of one leadership: a server says everything again on a new stream.
+//! The `driver` task acts on open barriers and moves; `upkeep::cuts` makes the decisions. Usage counts go to
+//! `liveness`. All of this is soft state of one leader term: a server resends everything on a new stream.
 //!
-//! **Invariant:** whoever needs both takes the state first, and then the lock of [`Servers`].
+//! **Lock order:** the replicated state first, then the lock of [`Servers`].
 
 mod data_query;
 mod driver;
@@ -37,16 +37,16 @@ use crate::{
     upkeep::cuts::{AttemptId, Cuts, Heard, Order},
 };
 
-/// Orders on their way to one server: one for each of its devices in some dozens of cuts at once.
+/// The maximum number of orders queued for one server: enough for one per device in dozens of concurrent barriers.
 const MAX_ORDERS: usize = 4096;
 
 type Orders = mpsc::Sender<Result<LayersOrder, Status>>;
 
-/// See the module.
+/// The servers' streams and their latest reports.
 #[derive(Debug, Default)]
 pub(crate) struct Servers {
     known: Mutex<Known>,
-    /// The driver has something new to look at.
+    /// Wakes the driver when a report arrives.
     news: Notify,
 }
 
@@ -55,10 +55,10 @@ struct Known {
     streams: HashMap<SdsId, Orders>,
     cuts: Cuts,
     layers: HashMap<DeviceId, pb::DeviceLayers>,
-    /// Some server has not been told the revisions in `layers` as they are now.
+    /// The tree revisions in `layers` have yet to be sent to at least one server.
     has_untold_revisions: bool,
     data_queries: DataQueries,
-    /// The processes that have shown that they know layers.
+    /// The processes known to support layers.
     supporters: BTreeMap<Component, ProcessId>,
 }
 
@@ -81,7 +81,7 @@ impl CutsService for Api {
         let api = self.clone();
         tokio::spawn(async move {
             if let Err(why) = api.hear_server((sds, process), term, reports).await {
-                // A server that does not read even this finds the stream ended.
+                // If the queue is full, the server just sees the stream end.
                 drop(orders.try_send(Err(why)));
             }
             api.servers().known().streams.retain(|_, stream| !stream.same_channel(&orders));
@@ -91,7 +91,7 @@ impl CutsService for Api {
 }
 
 impl Api {
-    /// Until the server, the leadership or this process ends.
+    /// Handles a server's reports until the stream ends, leadership is lost or this MDM shuts down.
     async fn hear_server(
         &self,
         (sds, process): (SdsId, ProcessId),
@@ -115,7 +115,7 @@ impl Api {
         Err(self.not_leader())
     }
 
-    /// Only the process of a server that registered last is heard.
+    /// Runs `hear` only if `process` is the server's most recently registered process.
     fn as_registered(
         &self,
         sds: SdsId,
@@ -132,8 +132,9 @@ impl Api {
         })
     }
 
-    /// What has to be in the log before `body` is judged: that processes know layers whose registrations do not say so. It
-    /// is noted no sooner, so that a cluster in which nobody takes snapshots can go back to the release before.
+    /// Returns the command, if any, that must precede `body` to record layer support for processes whose registrations
+    /// lack it. It is logged only when needed, so that a cluster that never takes snapshots can be downgraded to the
+    /// previous release.
     pub(super) fn unnoted_layer_support(&self, body: &Body) -> Option<Body> {
         if !matches!(body, Body::BeginCut(_) | Body::BeginMove(_) | Body::AdvanceMove(_) | Body::RunTick(_)) {
             return None;
@@ -155,12 +156,12 @@ impl Api {
 }
 
 impl Servers {
-    /// A process has said in its health report that it knows layers.
+    /// Records that a process declared layer support in its health report.
     pub(super) fn note_supporter(&self, component: Component, process: ProcessId) {
         self.known().supporters.insert(component, process);
     }
 
-    /// What the devices in service say of a move.
+    /// Returns the progress that live devices report for a volume move.
     pub(super) fn progress_of(&self, state: &State, to_tree: VtreeId) -> Vec<pb::MoveProgress> {
         self.known().progress(state).into_iter().filter(|report| report.to_tree_id == to_tree.get()).cloned().collect()
     }
@@ -178,7 +179,7 @@ impl Known {
         self.send(state, self.cuts.unanswered().into_iter().filter(|(_, order)| server_of(*order) == sds));
     }
 
-    /// A server speaks for its own devices only.
+    /// Handles a report. Ignores reports about another server's devices.
     fn hear(&mut self, state: &State, sds: SdsId, report: Option<Report>) {
         let is_own = |device: u32| state.device(DeviceId(device)).is_some_and(|device| device.sds == sds);
         match report {
@@ -204,7 +205,7 @@ impl Known {
             (CutStep::Settle, Some(_), Some(at)) => return self.cuts.give_up(id, data_beyond(at)),
             (CutStep::Unspecified, ..) | (_, None, _) => return,
         };
-        // From here, not from the driver: applications wait between *closed* and *open*.
+        // Sent directly, not through the driver, because application IO is blocked between *closed* and *open*.
         let orders = self.cuts.hear(id, heard);
         self.send(state, orders);
     }
@@ -222,7 +223,7 @@ impl Known {
         }
     }
 
-    /// A server without a stream is told when it has one. One that does not read fails the attempt.
+    /// Queues an order. A disconnected server gets it on reconnecting; a full queue drops it, and the attempt fails.
     fn tell(&self, sds: SdsId, order: layers_order::Order) {
         if let Some(stream) = self.streams.get(&sds) {
             drop(stream.try_send(Ok(LayersOrder { order: Some(order) })));
@@ -242,7 +243,8 @@ const fn server_of(order: Order) -> SdsId {
     }
 }
 
-/// The devices of a server that are in service in the pools of a cut: one that hangs elsewhere holds nothing up.
+/// Returns the server's live devices in the pools of a barrier, so that a hung device of another pool does not delay
+/// it.
 fn devices_in_cut(state: &State, sds: SdsId, cut: CutId) -> Vec<u32> {
     let volumes = state.cut(cut).into_iter().flat_map(|cut| &cut.volumes);
     let pools: BTreeSet<_> = volumes.filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();

@@ -1,8 +1,8 @@
-//! The updates of the map as one member applies them, encoded once, the last of them kept for those who come back.
+//! The feed of cluster map updates on one MDM. Each update is encoded once, and recent ones are kept for watchers that
+//! reconnect.
 //!
-//! The ring is the only buffer there is: watchers take from it at their own pace, and one that is further behind than the
-//! ring reaches has to list again. Its size in entries and in bytes is fixed, however many watchers there are and
-//! however slow they read.
+//! The ring is the only buffer. Watchers read from it at their own pace, and one that falls off its end must fetch the
+//! full map again. Its size in entries and bytes is fixed, regardless of the number and speed of watchers.
 
 use std::{
     collections::VecDeque,
@@ -29,43 +29,43 @@ use crate::{
     watch::Watched,
 };
 
-/// Updates kept for watchers that come back: a reconnect takes seconds, a busy cluster makes some hundred in that time.
+/// The ring's capacity in updates. A reconnect takes seconds, in which a busy cluster produces a few hundred.
 const RING: usize = 4_096;
-/// Their bytes: the loss of a server with thousands of groups is an update of several hundred KiB.
+/// The ring's capacity in bytes. Losing a server with thousands of PGs produces an update of several hundred KiB.
 const RING_BYTES: usize = 64 << 20;
-/// Watchers of one member: four times the SDSs and SDCs there may be, divided by three members, and a second stream for
-/// those that reconnect before the server has noticed that they went.
+/// The maximum number of watchers per MDM: four times the maximum of SDSs and SDCs, divided over three MDMs, plus a
+/// second stream for those that reconnect before their old stream is seen to be dead.
 const WATCHERS: usize = 16_384;
-/// Full maps on their way at once; each is a copy in its stream, and the largest has tens of MiB.
+/// The maximum number of full maps in flight. Each stream holds its own copy, of up to tens of MiB.
 const LISTINGS: usize = 16;
-/// The pause after the last change was taken, so that a run of commands does not wake a thread for each.
+/// The pause after draining the commit queue, so that a burst of commands does not cause one wake-up each.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// What one change looks like on the wire, for every watcher.
+/// An encoded map update or full map, shared by all watchers.
 #[derive(Clone)]
 pub(super) struct Encoded {
     pub(super) revision: Revision,
-    /// A whole `WatchReply`; those of updates may be put behind one another.
+    /// A complete `WatchReply`. Encoded updates can be concatenated into one message.
     pub(super) bytes: Bytes,
 }
 
-/// The updates of the map as this member applies them. Clones share it.
+/// The cluster map updates that this MDM has applied. Clones share the feed.
 #[derive(Clone)]
 pub struct MapFeed(Arc<Feed>);
 
 struct Feed {
     ring: Mutex<Ring>,
-    /// Changes with the ring.
+    /// Incremented whenever the ring changes.
     turns: watch::Sender<u64>,
-    /// The newest update for which applications or a snapshot wait.
+    /// The revision of the newest volume tree change, which IO or a snapshot may be waiting for.
     urgent: watch::Sender<Revision>,
-    /// The full map last encoded; good for as long as the ring has all that came after it.
+    /// The cached full map, valid while the ring holds all later updates.
     full: tokio::sync::Mutex<Option<Encoded>>,
     places: Arc<Semaphore>,
     listings: Semaphore,
 }
 
-/// The last updates, without a gap.
+/// The most recent updates, without gaps.
 struct Ring {
     /// Everything after this revision is in `updates`.
     complete_after: Revision,
@@ -81,7 +81,7 @@ impl Ring {
     fn push(&mut self, update: Encoded) {
         self.bytes += update.bytes.len();
         self.updates.push_back(update);
-        // The newest stays even if it alone is too large: somebody waits for it.
+        // Keep the newest update even if it alone exceeds the limit: watchers still need it.
         while self.updates.len() > RING || (self.bytes > RING_BYTES && self.updates.len() > 1) {
             let Some(oldest) = self.updates.pop_front() else { return };
             self.bytes -= oldest.bytes.len();
@@ -89,8 +89,8 @@ impl Ring {
         }
     }
 
-    /// Updates after `revision`, as many as have at most `most` bytes, but at least one if there is any; none if some
-    /// of them are gone.
+    /// Returns updates after `revision`, up to `most` bytes but at least one if any exists. Returns `None` if some were
+    /// evicted.
     fn after(&self, revision: Revision, most: usize) -> Option<Vec<Encoded>> {
         if revision < self.complete_after {
             return None;
@@ -109,9 +109,9 @@ impl Ring {
 }
 
 impl MapFeed {
-    /// Follows a group until `shutdown`.
+    /// Starts a task that feeds the updates committed by `group` into the ring until `shutdown`.
     pub fn start(group: RaftGroup, shutdown: Shutdown) -> Self {
-        // Subscribed before the revision is read: what lies between is told twice, never missed.
+        // Subscribe before reading the revision, so that an update in between is seen twice rather than missed.
         let mut committed = group.subscribe();
         let (complete_after, ()) = group.read_stale(|_| ());
         let feed = Self::at(complete_after);
@@ -173,16 +173,17 @@ impl MapFeed {
         self.0.turns.send_modify(|turn| *turn += 1);
     }
 
-    /// The updates up to `revision` are unknown: watchers list again.
+    /// Empties the ring. Watchers behind `revision` must fetch the full map again.
     fn restart(&self, revision: Revision) {
         *self.ring() = Ring::new(revision);
         self.0.turns.send_modify(|turn| *turn += 1);
     }
 
-    /// Updates after `revision`, oldest first: as many as have at most `most` bytes, but at least one if there is any.
+    /// Returns updates after `revision`, oldest first: up to `most` bytes, but at least one if any exists.
     ///
     /// # Errors
-    /// When some of them are gone; the status names the oldest revision that is not.
+    ///
+    /// If some of them were evicted. The status names the oldest available revision.
     pub(super) fn after(&self, revision: Revision, most: usize) -> Result<Vec<Encoded>, Status> {
         let ring = self.ring();
         ring.after(revision, most).ok_or_else(|| {
@@ -192,39 +193,40 @@ impl MapFeed {
         })
     }
 
-    /// Changes with every update.
+    /// Returns a receiver that is notified of every update.
     pub(in crate::api) fn turns(&self) -> watch::Receiver<u64> {
         self.0.turns.subscribe()
     }
 
-    /// Returns when a tree has changed after this revision. A cut waits until the servers know that (L2), and so may IO (L15).
+    /// Waits for a volume tree change after `revision`. A snapshot barrier waits until the servers have that change
+    /// (L2), and so may IO (L15).
     pub(super) async fn urgent_after(&self, revision: Revision) {
         // The sender lives as long as this feed.
         drop(Watched::from(self.0.urgent.subscribe()).wait_for(|urgent| *urgent > revision).await);
     }
 
-    /// How many watch here.
+    /// Returns the number of watchers on this MDM.
     pub(super) fn watchers(&self) -> u32 {
         u32::try_from(WATCHERS.saturating_sub(self.0.places.available_permits())).unwrap_or(u32::MAX)
     }
 
-    /// A watcher's place; none when there are too many.
+    /// Reserves a watcher slot. Returns `None` at the limit.
     pub(super) fn take_place(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0.places).try_acquire_owned().ok()
     }
 
-    /// The right to have a full map on its way.
+    /// Waits for a permit to send a full map.
     pub(super) async fn take_listing(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         self.0.listings.acquire().await.ok()
     }
 
-    /// A full map from which the ring can go on. A thousand clients that come at once are served one encoding.
+    /// Returns a full map that the ring can continue from. Concurrent clients share one encoding.
     pub(super) async fn full(&self, group: &RaftGroup) -> Encoded {
         let mut kept = self.0.full.lock().await;
         let good = |full: &Encoded| {
             let ring = self.ring();
             let since = ring.after(full.revision, usize::MAX)?;
-            // Sending what changed since must not cost more than sending the map anew.
+            // The updates since the cached map must not be larger than the map itself.
             (since.iter().map(|update| update.bytes.len()).sum::<usize>() <= full.bytes.len()).then_some(())
         };
         if let Some(full) = kept.as_ref().filter(|full| good(full).is_some()) {
@@ -236,12 +238,12 @@ impl MapFeed {
         full
     }
 
-    /// The newest change of the map that is known here; 0 when none was seen since the start.
+    /// Returns the revision of the newest update in the ring, or 0 if the ring is empty.
     pub(in crate::api) fn newest(&self) -> Revision {
         self.ring().updates.back().map_or(Revision(0), |update| update.revision)
     }
 
-    /// Up to where this member's updates go; a watcher that has less has something to take, or to list again.
+    /// Returns the revision that the feed has reached. A watcher below it needs updates or a full map.
     pub(super) fn newest_known(&self) -> Revision {
         let ring = self.ring();
         ring.updates.back().map_or(ring.complete_after, |update| update.revision)

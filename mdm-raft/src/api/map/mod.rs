@@ -1,8 +1,8 @@
 //! Watching the cluster map: a full map, or the updates since a revision, and then every update in order.
 //!
-//! `feed` turns the group's events into encoded updates, once for all watchers, and keeps the last of them in a ring;
-//! `watcher` takes them from there to one client; `reply` puts the bytes on the wire as they are. A change costs each
-//! watcher a copy of its bytes and nothing else, and a watcher that does not read holds nothing but its own few replies.
+//! `feed` encodes committed changes once for all watchers and keeps the latest in a ring; `watcher` sends them to one
+//! client; `reply` writes the pre-encoded bytes. A change costs one copy of its bytes per watcher, and a watcher that
+//! stops reading holds only its few queued replies.
 
 mod feed;
 mod reply;
@@ -23,10 +23,10 @@ use watcher::Watcher;
 use super::{Api, error};
 use crate::raft::Standing;
 
-/// A member without a sign of a quorum for this long may miss changes that others have: its watchers should ask another
-/// one. Above the second that an election takes.
+/// An MDM without contact to a quorum for this long may miss changes, so it sends its watchers to another MDM. Longer
+/// than an election, which takes about 1 s.
 const MAX_SILENCE: std::time::Duration = std::time::Duration::from_millis(2_500);
-/// What a client that was cut off waits.
+/// The retry delay for a watcher that was refused or disconnected.
 const RETRY_MS: u64 = 100;
 
 impl Api {
@@ -35,7 +35,7 @@ impl Api {
         let WatchRequest { from_revision, cluster_generation, .. } = request.into_inner();
         self.is_not_older(cluster_generation)?;
         let ours = self.look(|state| state.cluster().map_or(0, |cluster| cluster.generation.get()));
-        // Revisions of two generations say nothing of one another.
+        // Revisions of different cluster generations are not comparable.
         let other = cluster_generation != 0 && cluster_generation != ours;
         let from = Revision(if other { 0 } else { from_revision });
         if self.look(|state| state.cluster().is_none()) {
@@ -44,12 +44,12 @@ impl Api {
         self.shows_the_present()?;
         let (at, ()) = self.group().read_stale(|_| ());
         if from > at {
-            // S18: a client never goes back in time.
+            // S18: a client's map never goes back to an older revision.
             let what = format!("this member is at revision {at}, the watcher has seen {from}; ask another member");
             return Err(status::status(Reason::Behind, what));
         }
         if from != Revision(0) {
-            // Said before the stream begins: a watcher that was away too long lists again.
+            // Fail before the stream starts if the updates were evicted; the watcher then fetches the full map.
             self.feed().after(from, 0)?;
         }
         let Some(place) = self.feed().take_place() else {
@@ -60,7 +60,7 @@ impl Api {
         Ok(Response::new(replies))
     }
 
-    /// Refuses to show the map of a member that is cut off from the others, or no longer one of them.
+    /// Fails if this MDM's map may be stale because it has lost contact to the quorum or was removed.
     fn shows_the_present(&self) -> Result<(), Status> {
         if self.group().standing() == Standing::Removed {
             let what = "this MDM was removed from the cluster; ask another one";

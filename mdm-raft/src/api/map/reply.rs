@@ -1,4 +1,4 @@
-//! The map service on the wire: as tonic would generate it, but with replies that were encoded before.
+//! The map's gRPC service, equivalent to tonic's generated code but with pre-encoded replies.
 
 use std::{
     pin::Pin,
@@ -21,14 +21,14 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::api::Api;
 
-/// Replies on their way to one client; HTTP/2 flow control holds the rest back. Few: what waits in the ring is sent
-/// together, what waits here is not.
+/// The maximum number of replies queued for one client. Small, because updates still in the ring are batched and queued
+/// ones are not.
 pub(super) const IN_FLIGHT: usize = 4;
-/// A request has three numbers.
+/// The request size limit; a request holds only a few numbers.
 const REQUEST_BYTES: usize = 4 << 10;
 const WATCH: &str = "/pflex.v1.Map/Watch";
 
-/// One message: parts that were encoded before, behind one another, each shared by all who get it.
+/// One message: a concatenation of pre-encoded parts that all recipients share.
 #[derive(Debug)]
 pub(super) struct Reply(pub(super) Vec<Bytes>);
 
@@ -38,13 +38,13 @@ impl From<Bytes> for Reply {
     }
 }
 
-/// A stream of replies, and why it ended, told after the last of them even if nobody read for long.
+/// A stream of replies. The final status follows the last reply, even if the queue was full when the stream ended.
 pub(super) struct Replies {
     queue: mpsc::Receiver<Reply>,
     end: Arc<Mutex<Option<Status>>>,
 }
 
-/// The other side.
+/// The sending half of [`Replies`].
 pub(super) struct Sender {
     pub(super) queue: mpsc::Sender<Reply>,
     end: Arc<Mutex<Option<Status>>>,
@@ -74,7 +74,7 @@ impl Stream for Replies {
     }
 }
 
-/// Writes what was encoded before.
+/// A codec that writes pre-encoded replies.
 #[derive(Default)]
 struct EncodedCodec;
 

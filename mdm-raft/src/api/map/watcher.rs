@@ -1,4 +1,4 @@
-//! One client's stream: takes updates from the ring to the client until either ends.
+//! One client's map watch: forwards updates from the ring until the client disconnects or this MDM shuts down.
 
 use std::time::Duration;
 
@@ -17,16 +17,18 @@ use super::{
 };
 use crate::{api::Api, raft::group::Members, state::State, watch::Watched};
 
-/// So that a client notices a dead connection, and knows the map is fresh when nothing changes.
+/// The interval of progress messages, by which a client detects a dead connection and knows that an unchanged map is
+/// current.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
-/// A client that takes nothing for so long, though something waits for it, is cut off. Its machine may answer pings.
+/// A client that reads nothing for this long while replies are pending is disconnected. Its host may still answer
+/// pings.
 const STALLED: Duration = Duration::from_secs(5);
-/// A watcher gets no updates more often than this, and this much longer for each watcher of the member, but what came
-/// meanwhile together: so a storm of changes costs a member some 4,000 messages a second, however many watch. The first
-/// change after a quiet moment goes at once.
+/// The minimum interval between batches of updates to one watcher, plus `GATHER_EACH` per watcher of this MDM. This
+/// caps an MDM at about 4,000 messages per second for any number of watchers. The first change after a quiet period is
+/// sent at once.
 const GATHER: Duration = Duration::from_millis(20);
 const GATHER_EACH: Duration = Duration::from_micros(250);
-/// Updates in one message: well below the 4 MiB that gRPC clients take by default. One alone may have more.
+/// The size limit of a batch, well below the 4 MiB default limit of gRPC clients. A single update may exceed it.
 const BUNDLE_BYTES: usize = 1 << 20;
 
 /// One client's stream.
@@ -35,14 +37,14 @@ pub(super) struct Watcher {
     api: Api,
     /// The client has everything up to this revision.
     sent: Revision,
-    /// When updates may be sent again.
+    /// The earliest time for the next batch.
     rested: Instant,
-    /// It is a storage server, which gets changes of trees at once.
+    /// Whether the client is an SDS, which gets volume tree changes without the batching delay.
     is_server: bool,
     _place: OwnedSemaphorePermit,
 }
 
-/// Why a stream ends: with a word for the client, or without because nobody is there to hear it.
+/// Why a stream ends: a status for the client, or `None` to close the stream without one.
 type End = Option<Status>;
 
 impl Watcher {
@@ -50,7 +52,7 @@ impl Watcher {
         Self { sender, api, sent: from, rested: Instant::now(), is_server, _place: place }
     }
 
-    /// Sends until the client or the server ends.
+    /// Sends updates until the client disconnects or this MDM shuts down.
     pub(super) async fn run(mut self) {
         if let Err(Some(end)) = self.follow().await {
             self.sender.end(end);
@@ -79,7 +81,7 @@ impl Watcher {
                     self.tell_members(&mut members).await?;
                     self.api.shows_the_present().map_err(Some)?;
                 }
-                // At once: it may be the last that this member hears.
+                // Forward at once: if this MDM was removed, it will receive nothing further.
                 changed = members.changed() => {
                     if changed.is_err() {
                         return Ok(());
@@ -87,7 +89,7 @@ impl Watcher {
                     self.tell_members(&mut members).await?;
                 }
                 () = shutdown.cancelled() => {
-                    // Whoever ends for good says who is left.
+                    // Send the member list last, so that the client knows which MDMs remain.
                     drop(self.sender.queue.try_send(self.progress(&members.get_and_update())));
                     let what = "this MDM is shutting down; go on with another one";
                     return Err(Some(Status::unavailable(what)));
@@ -106,24 +108,25 @@ impl Watcher {
     async fn list(&mut self, members: &Watched<Members>) -> Result<(), End> {
         // Taken by reference from a clone: the permit outlives the borrow of `self` below.
         let feed = self.api.feed().clone();
-        // Who hears nothing for some seconds goes elsewhere and queues there again, and so would thousands.
+        // Send progress while queued. Otherwise thousands of clients would time out and queue again at another MDM.
         let tell = || self.send(self.progress(&members.get()));
         let listing = telling_meanwhile(PROGRESS_EVERY, feed.take_listing(), tell).await?;
         let _listing = listing.ok_or(None)?;
         let full = feed.full(self.api.group()).await;
         self.sent = full.revision;
         self.send(full.bytes.into()).await?;
-        // The next one may list when this one is on its way.
+        // Hold the permit until the full map has left the queue.
         let queue = self.sender.queue.clone();
         self.unless_stalled(queue.reserve_many(IN_FLIGHT)).await.map(drop)
     }
 
-    /// Sends what the ring has after `sent`; what comes meanwhile is gathered for the next time.
+    /// Sends the ring's updates after `sent`. Updates that arrive meanwhile go into the next batch.
     async fn catch_up(&mut self) -> Result<(), End> {
         let queue = self.sender.queue.clone();
         let known = self.api.feed().newest_known();
         while known > self.sent {
-            // First a place, then what is put there: whatever comes while the client is slow goes together.
+            // Reserve a queue slot before reading the ring, so that all updates that arrive while the client is slow
+            // form one batch.
             let place = self.unless_stalled(queue.reserve()).await?;
             let updates = self.api.feed().after(self.sent, BUNDLE_BYTES).map_err(Some)?;
             let Some(newest) = updates.last().map(|update| update.revision) else { return Ok(()) };
@@ -165,7 +168,7 @@ impl Watcher {
     }
 }
 
-/// Waits for `turn`; calls `tell` whenever it has taken `every` more.
+/// Awaits `turn`, calling `tell` at intervals of `every` in the meantime.
 async fn telling_meanwhile<T, Told>(
     every: Duration,
     turn: impl Future<Output = T>,

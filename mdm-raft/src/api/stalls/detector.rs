@@ -29,12 +29,12 @@ pub(super) const LOG: &str = "log";
 /// Jobs get this many timeouts: they yield to application IO, and retry after up to a minute.
 const JOB_TIMEOUTS: u32 = 10;
 
-/// What the leader knows at one moment.
+/// The leader's view of the cluster at one moment.
 #[derive(Debug, Default)]
 pub(super) struct Sample {
     /// How long a map, a log or a request may be behind.
     pub(super) timeout: Duration,
-    /// The newest change of the map, and the revision that each live component has in force.
+    /// The newest map revision; `maps` has the revision that each live component has applied.
     pub(super) map_revision: u64,
     pub(super) maps: Vec<(Component, u64)>,
     /// The leader's last log entry, and the last that each voter has.
@@ -46,7 +46,7 @@ pub(super) struct Sample {
     pub(super) jobs: BTreeMap<JobKey, JobSample>,
 }
 
-/// The timers of one leadership.
+/// The stall timers of one leader term.
 #[derive(Debug, Default)]
 pub(super) struct Detector {
     maps: Lag<Component>,
@@ -119,7 +119,7 @@ fn black_hole(state: &State, sds: SdsId) -> Option<Stall> {
     Some(Stall::warning("link", format!("sds {}", sds.name), why.to_owned()))
 }
 
-/// One finding for each client, about its oldest request.
+/// Returns at most one finding for the client, about its oldest overdue request.
 fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeout: Duration) -> Option<Stall> {
     let mut overdue: Vec<_> = waiting.iter().filter(|io| Duration::from_millis(io.for_ms) >= timeout).collect();
     if overdue.is_empty() {

@@ -37,7 +37,7 @@ pub(super) struct JobSample {
 
 pub(super) fn sample(api: &Api, state: &State) -> BTreeMap<JobKey, JobSample> {
     let mut jobs = BTreeMap::new();
-    // Nothing runs during a recovery, which is a reason against health by itself.
+    // No job runs during a recovery, which the status already reports.
     if !state.is_recovering() {
         replica_jobs(api, state, &mut jobs);
         scrubs(api, state, &mut jobs);
@@ -55,7 +55,7 @@ fn replica_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>
             continue;
         }
         let in_pool = resync.iter().filter(|(id, _)| state.device(**id).is_some_and(|it| it.pool == Some(pool.id)));
-        // Bytes left rather than bytes sent: a copy that fails and starts over sends for ever.
+        // Bytes left rather than bytes sent: a resync that keeps failing and restarting never stops sending.
         let left_bytes = in_pool.map(|(_, resync)| resync.left_bytes).fold(0, u64::saturating_add);
         let sample = JobSample {
             counters: [job.groups_done, job.groups_left.into(), left_bytes],
@@ -71,7 +71,7 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
     let reported = api.liveness().faults();
     for pool in state.all_pools() {
         let Some(scrub) = pool.scrub.filter(|scrub| scrub.runs()) else { continue };
-        // A scrub yields to the filling of replicas.
+        // A scrub yields to resync.
         if state.jobs_of(pool.id).any(|job| !job.is_finished()) {
             continue;
         }
@@ -115,7 +115,7 @@ fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>)
     for cut in state.all_cuts() {
         let Some(volume) = cut.volumes.first().and_then(|first| state.volume(first.volume)) else { continue };
         let sample = JobSample {
-            // Another attempt is no progress.
+            // Constant, because a retry is not progress.
             counters: Counters::default(),
             object: format!("volume {}", volume.name),
             name: "snapshot barrier".to_owned(),

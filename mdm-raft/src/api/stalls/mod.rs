@@ -1,7 +1,9 @@
-//! The leader's search for whatever is stuck although every process is alive: maps, Raft logs, IO, jobs, and MDM disks.
+//! Stall detection on the leader: finds maps, Raft logs, IO, jobs and MDM disks that are stuck although every process
+//! is alive.
 //!
-//! Once a second the leader samples what it has heard, and `detector` turns the samples into findings. They are soft state:
-//! `status`, `why` and the metrics show them, nothing acts on them, and a new leader starts its timers again.
+//! Once a second the leader samples heartbeats and health reports, and `detector` turns the samples into findings. They
+//! are soft state: `status`, `why` and the metrics show them, nothing acts on them, and a new leader restarts the
+//! timers.
 
 mod detector;
 mod jobs;
@@ -22,16 +24,16 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A component that has not reported for this long is silent, which is said elsewhere. Its last report is out of date.
+/// Health reports older than this are ignored; failure detection reports the silent component.
 pub(super) const REPORT_VALID: Duration = Duration::from_secs(25);
-/// The states of `why` that say that an object is well.
+/// The `pflex why` states that mean healthy.
 const HEALTHY_STATES: [&str; 3] = ["ok", "alive", "ACTIVE"];
 
 /// Runs until the member shuts down.
 pub(super) async fn run(api: Api) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Counted in ticks, so that the time for which this process was frozen is not held against anybody.
+    // Time is counted in ticks, so that a pause of this process does not count as another component's stall.
     let (mut now, mut term, mut detector) = (Duration::ZERO, None, Detector::default());
     while api.shutdown().run_until_cancelled(ticks.tick()).await.is_some() {
         now += INTERVAL;
@@ -56,8 +58,7 @@ pub(super) async fn run(api: Api) {
 }
 
 impl Api {
-    /// The findings, as reasons of the cluster's health. A member that is already named as unreachable is not named again
-    /// for its log.
+    /// Adds the findings to the cluster's health reasons. Omits the log lag of a member that is already listed.
     pub(super) fn add_stalls(&self, reasons: &mut Vec<pb::Reason>) {
         let mut stalls = self.findings();
         stalls.retain(|stall| stall.kind != detector::LOG || !reasons.iter().any(|known| known.object == stall.object));
