@@ -1,8 +1,8 @@
-//! The mark by which the history that a leader makes is told from that of others which began with the same files (S18).
+//! Leadership marks, which distinguish a leader's history from other histories that started from the same files (S18).
 //!
-//! Each leadership begins with one (`raft::group::propose`), and here gets another one each hour: a machine that was frozen with its
-//! memory and thawed later goes on as the same leader, and members that were updated meanwhile begin to keep the lineage with it
-//! (`state::lineage`).
+//! Each leadership starts with a new mark (`raft::group::propose`), and this module renews it hourly. That covers a VM
+//! that is resumed from a memory snapshot and continues as the same leader, and lets members upgraded in the meantime
+//! start recording the lineage (`state::lineage`).
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,10 @@ use pflex_proto::followed::LeadershipMark;
 
 use crate::{command::Body, raft::RaftGroup, state::State};
 
-/// How long one mark lasts.
+/// The interval at which the mark is renewed.
 const LASTS: Duration = Duration::from_secs(3600);
 
-/// The mark that the running leadership has.
+/// The current leadership mark, and when it was first seen.
 pub(super) struct Chapter {
     mark: Option<LeadershipMark>,
     since: Instant,
@@ -24,7 +24,7 @@ impl Chapter {
         Self { mark: None, since: Instant::now() }
     }
 
-    /// The command that begins another one, until the group has applied it.
+    /// Returns the command for a new mark if one is due, on every call until it is applied.
     pub(super) fn begins(&mut self, group: &RaftGroup) -> Option<Body> {
         let known = group.read_stale(State::leadership).1;
         if known != self.mark {

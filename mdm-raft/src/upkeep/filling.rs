@@ -1,4 +1,4 @@
-//! Pools of which something new is to be said about their room, or about copies that find none.
+//! Detects changes in a pool's fullness level, and in whether its missing replicas can be placed.
 
 use pflex_proto::ids::LogTime;
 
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// Pools that came to another stage, and pools whose missing copies found a place or none.
+/// Returns a command for the pools whose fullness level or placement problem has changed.
 pub(super) fn transitions(group: &RaftGroup, facts: &DeviceFacts) -> Option<Body> {
     let now = group.log_time();
     let (mut pools, mut places) = group.read_stale(|state| (changes(state, facts), no_places(state, now))).1;
@@ -21,7 +21,7 @@ pub(super) fn transitions(group: &RaftGroup, facts: &DeviceFacts) -> Option<Body
     (!pools.is_empty() || !places.is_empty()).then_some(Body::JudgeRoom(proto::JudgeRoom { pools, places }))
 }
 
-/// See `State::no_place`.
+/// Returns the pools for which `State::no_place` differs from the logged value.
 pub(crate) fn no_places(state: &State, now: LogTime) -> Vec<proto::PoolPlaces> {
     let differs = |pool: &Pool| {
         let found = state.no_place(pool, now);
@@ -36,7 +36,7 @@ pub(crate) fn no_places(state: &State, now: LogTime) -> Vec<proto::PoolPlaces> {
     state.all_pools().filter_map(differs).collect()
 }
 
-/// A pool whose devices are all silent is left as it was.
+/// Returns the pools whose fullness level has changed. A pool with no reporting device keeps its level.
 fn changes(state: &State, facts: &DeviceFacts) -> Vec<proto::PoolRoom> {
     let differs = |pool: &Pool| {
         let now = state.pool_space(pool, facts).filling;

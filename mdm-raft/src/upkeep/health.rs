@@ -1,4 +1,4 @@
-//! What the leader logs of the health reports: transitions, all of one look in one command, and samples.
+//! Turns health reports into Raft commands: status transitions, batched per poll, and periodic samples.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,12 +18,12 @@ use crate::{
     },
 };
 
-/// Samples are never taken more often: each is a log entry with every component in it.
+/// The minimum sampling interval. Each sample is a log entry that covers every component.
 const LEAST_SAMPLE_MS: u64 = 10_000;
 
-/// Components whose reports say something else than the last logged status.
+/// Returns a command for the components whose reported status differs from the logged one.
 pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> {
-    // One look at the state: what is compared is of one moment.
+    // A single read, so that everything compared is from the same revision.
     let (_, changed) = group.read_stale(|state| {
         let settings = state.settings();
         let after = |setting| Duration::from_millis(settings.get(setting));
@@ -41,7 +41,7 @@ pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> 
     (!entries.is_empty()).then_some(Body::SetStatuses(proto::SetStatuses { entries }))
 }
 
-/// Wall clocks of which something new is to be said.
+/// Returns a command for the components whose clock skew status has changed.
 pub(super) fn clocks(group: &RaftGroup, reports: &Reports) -> Option<Body> {
     let (_, judged) = group.read_stale(|state| {
         let tolerance = state.settings().get(Setting::ClockTolerance);
@@ -56,7 +56,7 @@ pub(super) fn clocks(group: &RaftGroup, reports: &Reports) -> Option<Body> {
     (!verdicts.is_empty()).then_some(Body::JudgeClock(proto::JudgeClock { verdicts }))
 }
 
-/// Everybody who ever registered, and the process that did last.
+/// Lists every component that has registered, with its latest process.
 fn registered(state: &State) -> Vec<(Component, ProcessId)> {
     let sds = state.all_sds().map(|sds| (Kind::Sds, sds.id.get(), sds.registration.as_ref()));
     let sdcs = state.all_sdcs().map(|sdc| (Kind::Sdc, sdc.id.get(), sdc.registration.as_ref()));
@@ -65,8 +65,8 @@ fn registered(state: &State) -> Vec<(Component, ProcessId)> {
     components.chain(state.all_nodes().map(|node| (node.component, node.registration.process))).collect()
 }
 
-/// The verdicts that differ from what is logged. An SDS is judged by its beats, each second: a lost one is no business of
-/// its reports, and one that beats is late at most.
+/// Returns the statuses that differ from the logged ones. Heartbeats decide whether an SDS is down, so a down SDS is
+/// skipped and a live one is at worst STALE.
 fn changes(state: &State, verdicts: Vec<Verdict>) -> Vec<(Component, Status)> {
     let differs = |verdict: Verdict| {
         let component = verdict.component;
@@ -78,7 +78,7 @@ fn changes(state: &State, verdicts: Vec<Verdict>) -> Vec<(Component, Status)> {
             status = status.min(Status::Stale);
         }
         let logged = state.health_of(component).map_or(Status::Active, |health| health.status);
-        // Who was not heard in this leadership may have got worse, never better.
+        // Without a report in this leader term, a status may get worse but not better.
         let known = verdict.heard || status > logged;
         (known && status != logged).then_some((component, status))
     };
@@ -108,7 +108,7 @@ const fn kind(kind: Kind) -> proto::Kind {
     }
 }
 
-/// A sample, when the last one is old enough; by log time, so that a new leader goes on where the last one was.
+/// Returns a sample command if one is due. The interval is in log time, so it carries over to a new leader.
 pub(super) fn sample(group: &RaftGroup, reports: &Reports, liveness: &Liveness) -> Option<Body> {
     let now = group.log_time().get();
     let (_, (due, mut sums)) = group.read_stale(|state| {
@@ -140,7 +140,7 @@ pub(super) fn sample(group: &RaftGroup, reports: &Reports, liveness: &Liveness) 
     }))
 }
 
-/// What the state says of the cluster as a whole.
+/// Computes cluster-wide totals for a sample.
 fn sums(state: &State, liveness: &Liveness) -> BTreeMap<String, u64> {
     let mut sums: BTreeMap<String, u64> = BTreeMap::new();
     let mut add = |name: &str, value: u64| *sums.entry(name.to_owned()).or_default() += value;

@@ -1,12 +1,12 @@
-//! New homes for copies whose devices have been lost for longer than `rebuild.delay_ms`.
+//! Plans rebuild targets for replicas whose device has been down for longer than `rebuild.delay_ms`.
 //!
-//! The plan is made anew from the state at each look, and nothing is remembered between looks: a new leader just goes on,
-//! and what was refused because the state moved on is planned again. Each look sends one command per pool at most, so
-//! that a device with thousands of groups does not stop the IO of all at once; groups with the fewest copies go first.
-//! Copies on living devices are never moved, however uneven that leaves them.
+//! Each poll plans from the state alone, so a new leader simply continues, and a move rejected as stale is planned
+//! again. A poll proposes at most one command per pool, so that a device with thousands of placement groups (PGs) does
+//! not pause IO on all of them at once. PGs with the fewest replicas go first. This module never moves replicas for
+//! balance.
 //!
-//! Copies on living devices that cannot be filled there for want of room are given another place in the same way, as soon as
-//! the primary of the group says so (`without_room`); a move to such a device is called off.
+//! A replica that cannot be resynced because its device is full is retargeted in the same way, as soon as the PG's
+//! primary reports that (`without_room`). A live move to such a device is cancelled.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,30 +23,30 @@ use crate::{
     state::{Outlook, Places, State, limits::MAX_MOVES},
 };
 
-/// How often the leader looks.
+/// The poll interval.
 pub(super) const LOOK: Duration = Duration::from_secs(1);
 
-/// A pool with copies that are to get new homes now.
+/// The planning inputs of a pool with replicas that need a new target.
 #[derive(Debug)]
 pub(crate) struct Homeless {
     pool: PoolId,
     copies: usize,
-    /// By position: number, epoch, copies in sync.
+    /// Index, epoch and in-sync count of each PG, in the order of `groups`.
     pgs: Vec<(PgIndex, Epoch, usize)>,
     groups: Vec<Copies>,
     domains: BTreeMap<DeviceId, FaultDomain>,
     candidates: Vec<Candidate>,
     orphans: Vec<Orphan>,
-    /// Of `without_room` alone: what goes nowhere.
+    /// Only for `without_room`: targets of live moves, which are cancelled and not retargeted.
     nowhere: Vec<Orphan>,
     known: BTreeSet<DeviceId>,
     kind: proto::MoveKind,
 }
 
 impl Homeless {
-    /// All pools that have some.
+    /// Collects the pools with replicas that are due for a rebuild.
     pub(crate) fn all(state: &State, now: LogTime) -> Vec<Self> {
-        // Most looks find every group whole, and cost a look at each pool's sum.
+        // Usually no PG is degraded, and this costs one summary lookup per pool.
         let lacking = state.all_pools().filter(|pool| {
             let lost = |device: &DeviceId| state.device(*device).is_some_and(|device| !device.alive);
             state.missing_in(pool.id).is_some_and(|missing| missing.copies.keys().any(lost))
@@ -64,7 +64,7 @@ impl Homeless {
         if orphans.is_empty() { None } else { Self::planned(state, pool, &places, orphans, proto::MoveKind::Lost) }
     }
 
-    /// What follows from that these devices had no room for the copies of these groups, as their primaries say.
+    /// Collects the pools with replicas whose target device is out of space, as reported by their primaries.
     pub(crate) fn without_room(state: &State, refused: &Refused, now: LogTime) -> Vec<Self> {
         let mut pools: BTreeMap<PoolId, BTreeSet<(PgId, DeviceId)>> = BTreeMap::new();
         refused.iter().for_each(|(pg, device)| _ = pools.entry(pg.pool).or_default().insert((*pg, *device)));
@@ -76,7 +76,7 @@ impl Homeless {
         if places.hold().is_some() {
             return None;
         }
-        // None of them has room for another one's copies, either.
+        // A device that is too full for one replica is no target for the others either.
         places.without_room.extend(refused.iter().map(|(_, device)| *device));
         let (mut orphans, mut nowhere) = (Vec::new(), Vec::new());
         for (group, pg) in state.pgs_of(pool).enumerate() {
@@ -90,7 +90,7 @@ impl Homeless {
             return None;
         }
         let mut planned = Self::planned(state, pool, &places, orphans, proto::MoveKind::NoRoom)?;
-        // Said once: one that keeps its place is known to have none.
+        // Report a full device only once: skip those already recorded as full.
         let known = |from: DeviceId| state.device(from).is_some_and(|row| row.without_room(now).is_some());
         planned.nowhere = nowhere;
         planned.known = planned.orphans.iter().map(|orphan| orphan.from).filter(|from| known(*from)).collect();
@@ -119,14 +119,14 @@ impl Homeless {
         })
     }
 
-    /// The next command; none when no orphan can have another home.
+    /// Returns the next command, or `None` if there is nothing to retarget, cancel or report.
     pub(crate) fn command(&self) -> Option<Body> {
         let Self { pool, copies, groups, candidates, domains, orphans, .. } = self;
         let mut moves = placement::rehome(*pool, groups, *copies, candidates, domains, orphans);
         if self.kind == proto::MoveKind::NoRoom {
             let nowhere = |orphan: &Orphan| placement::Move { group: orphan.group, from: orphan.from, to: DeviceId(0) };
             let homeless = |orphan: &&Orphan| {
-                // Another one of the group goes first: its epoch is not this one any more then.
+                // Skip a PG that already has a move in this command, which will change its epoch.
                 let goes = moves.iter().any(|step| step.group == orphan.group);
                 !goes && !self.known.contains(&orphan.from)
             };
@@ -140,7 +140,7 @@ impl Homeless {
     }
 }
 
-/// These moves as a command, with the number of each group and the epoch that the planner saw.
+/// Builds a `MoveCopies` command. Each move carries its PG's index and the epoch that the planner saw.
 pub(super) fn message(
     pool: PoolId,
     kind: proto::MoveKind,
@@ -161,14 +161,14 @@ pub(super) fn message(
     Body::MoveCopies(proto::MoveCopies { pool_id: pool.get(), kind: kind.into(), moves, left })
 }
 
-/// What there is to do now. Planned on a thread of its own: thousands of groups over hundreds of devices take a while,
-/// and verdicts do not wait for it.
+/// Returns the rebuild commands to propose now. Planning thousands of PGs is slow, so it runs on a blocking thread and
+/// does not delay failure detection.
 pub(super) async fn commands(group: &RaftGroup) -> Vec<Body> {
     let now = group.log_time();
     plan(group.read_stale(|state| Homeless::all(state, now)).1).await
 }
 
-/// The same of copies for which there was no room.
+/// Like `commands`, for replicas whose target device is out of space.
 pub(super) async fn without_room(group: &RaftGroup, refused: Refused) -> Vec<Body> {
     if refused.is_empty() {
         return Vec::new();

@@ -1,5 +1,5 @@
-//! The verdicts of one look as one command: one log entry and one update to each watcher, however many servers a switch
-//! took with it.
+//! Batches the failure detector's verdicts of one poll into one command, so that a switch failure that takes down many
+//! servers costs one log entry and one map update.
 
 use pflex_proto::ids::{DeviceId, Incarnation, ProcessId, SdsId};
 
@@ -11,13 +11,13 @@ use crate::{
 
 use proto::sds_verdict::Verdict as Judged;
 
-/// As few commands as the bound on one allows.
+/// Packs the verdicts into commands of at most `MAX_VERDICTS` each.
 pub(super) fn judgements(verdicts: Vec<Verdict>) -> Vec<Body> {
     let all: Vec<proto::SdsVerdict> = verdicts.into_iter().map(message).collect();
     all.chunks(MAX_VERDICTS).map(|part| Body::JudgeSds(proto::JudgeSds { verdicts: part.to_vec() })).collect()
 }
 
-/// A line for the log for each verdict; none of another command.
+/// Returns one log line per verdict, or nothing if `body` is another kind of command.
 pub(super) fn describe_verdicts(body: &Body) -> Vec<String> {
     let Body::JudgeSds(judge) = body else { return Vec::new() };
     let said = |verdict: &proto::SdsVerdict| match &verdict.verdict {
@@ -29,13 +29,13 @@ pub(super) fn describe_verdicts(body: &Body) -> Vec<String> {
     judge.verdicts.iter().map(said).collect()
 }
 
-/// Logs what became of each.
+/// Logs whether each verdict was applied.
 pub(super) fn tell_results(said: &[String], outcome: &Outcome) {
     let Some(Answer::Judged(judged)) = &outcome.result else { return };
     for (said, result) in said.iter().zip(&judged.results) {
         match &result.error {
             None => tracing::info!("{said}"),
-            // The state moved on: a newer process registered, say. The next look judges anew.
+            // The state changed, for example because a newer process registered. The next poll decides again.
             Some(error) => tracing::info!("{said}: not done: {error}"),
         }
     }

@@ -1,10 +1,9 @@
-//! Leads even out again: who returned after a loss, a restart or a maintenance, and who is new, leads nothing at first.
+//! Rebalances primaries. A device that is new, or back after a failure, restart or maintenance, starts without any.
 //!
-//! Planned from the state at each look. What is remembered besides is since when each device has been in service, as
-//! this leader has seen: one that comes and goes gets nothing until it has stayed, the longer the more often its server
-//! was lost within the hour. Leads that are off by one stay where they are, and a plan ends where the next one finds
-//! nothing to do, so they never swing. Before all that they leave servers that clients do not reach (`reach`). Each
-//! move stops its group for as long as leases take to be handed back: a few at a time.
+//! Each poll plans from the state, plus how long this leader has seen each device up. A device gets primaries only
+//! after a waiting time that grows with its server's failures in the last hour. An imbalance of one is tolerated and
+//! plans converge, so primaries never oscillate. Moving primaries off servers that clients cannot reach takes priority
+//! (`reach`). Each move pauses its placement group (PG) while leases are handed back, so only a few move at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,27 +20,27 @@ use crate::{
     },
 };
 
-/// Leads of a pool that move at a look at most; of a pool with many groups a part of them.
+/// The maximum number of primary moves per pool and poll, or one in `PART_AT_ONCE` of its PGs if that is more.
 const AT_ONCE: usize = 16;
 const PART_AT_ONCE: usize = 32;
 
-/// What one leadership remembers between its looks.
+/// The planning state that a leader keeps between polls.
 #[derive(Debug, Default)]
 pub(crate) struct Looks {
-    /// Since when each device is in service in its present life.
+    /// Since when each device has been up in its current incarnation.
     since: BTreeMap<DeviceId, (Incarnation, LogTime)>,
-    /// Who could lead at the last look.
+    /// The devices that were eligible for new primaries at the last poll.
     able: BTreeSet<DeviceId>,
-    /// Pools whose leads were even then, and by when their groups had last changed.
+    /// The pools whose primaries are balanced, with the revision of their last PG change.
     even: BTreeMap<PoolId, Revision>,
-    /// Pools whose copies were even when last looked at.
+    /// The pools whose replicas are balanced, with their shape at that time.
     level: BTreeMap<PoolId, Shape>,
-    /// Servers that clients do not reach.
+    /// Servers that clients cannot reach.
     reach: Reach,
 }
 
 impl Looks {
-    /// Which devices have stayed long enough to be given something.
+    /// Returns the devices that have been up long enough to receive primaries or replicas.
     pub(crate) fn settled(&mut self, state: &State, now: LogTime) -> BTreeSet<DeviceId> {
         let serves = |device: &&Device| device.alive && !state.is_in_maintenance(device.sds);
         self.since
@@ -55,12 +54,12 @@ impl Looks {
         state.all_devices().filter(serves).filter(settled).map(|device| device.id).collect()
     }
 
-    /// Whether a device had stayed long enough at the last look.
+    /// Returns whether the device had been up long enough at the last poll.
     pub(super) fn has_settled(&self, device: DeviceId) -> bool {
         self.able.contains(&device)
     }
 
-    /// Whether the copies of a pool of this shape are known to be even.
+    /// Returns whether the pool's replicas are known to be balanced for this shape.
     pub(super) fn is_even(&self, pool: PoolId, shape: &Shape) -> bool {
         self.level.get(&pool) == Some(shape)
     }
@@ -69,7 +68,7 @@ impl Looks {
         self.level.insert(pool, shape);
     }
 
-    /// Notes who could lead at this look.
+    /// Refreshes device eligibility and reachability. A change to either invalidates the cached primary balance.
     pub(crate) fn look(&mut self, state: &State, now: LogTime) {
         let able = self.settled(state, now);
         if able != self.able {
@@ -81,14 +80,14 @@ impl Looks {
         }
     }
 
-    /// What to move at this look.
+    /// Returns the primary moves to propose now.
     pub(crate) fn commands(&mut self, state: &State, now: LogTime) -> Vec<Body> {
         self.look(state, now);
         if state.is_recovering() || state.eviction_hold().is_some_and(|hold| hold.is_recent(now)) {
             return Vec::new();
         }
         let mut commands = Vec::new();
-        // L4: a lead that moves ends the attempt of a cut. It waits for the next pause between two.
+        // L4: moving a primary voids a barrier attempt, so wait for a pause between attempts.
         for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1 && !state.is_cutting(pool.id)) {
             let changed = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
             if self.even.get(&pool.id) == Some(&changed) {
@@ -113,14 +112,15 @@ fn moves_to_even(state: &State, pool: &Pool, able: &BTreeSet<DeviceId>, missed: 
     let missing = |device: &DeviceId| missed.get(device).copied().unwrap_or_default();
     plan(state, pool, placement::even_leads, |pg| {
         let mut copies = may_lead(state, pg, able);
-        // Nobody is made to wait for the sake of evenness.
+        // Never move a primary, just for balance, to a device that fewer clients can reach.
         let most = copies.first().map_or_else(Default::default, missing);
         copies.retain(|device| missing(device) <= most);
         copies
     })
 }
 
-/// IO waits, or would: so no copy that is being filled holds this up, and no server has to have stayed.
+/// Plans moves of primaries to servers that clients can reach. IO is at stake, so this waits neither for resyncs nor
+/// for device uptime.
 fn into_reach(state: &State, pool: &Pool, missed: &Missed) -> Vec<proto::LeadMove> {
     if missed.is_empty() {
         return Vec::new();
@@ -135,7 +135,8 @@ fn into_reach(state: &State, pool: &Pool, missed: &Missed) -> Vec<proto::LeadMov
     })
 }
 
-/// Moves by a plan over the groups that are served, each with its primary and who may take over.
+/// Runs `plan` over the PGs that have a primary. `copies` lists a PG's primary, followed by the candidates to replace
+/// it.
 fn plan(
     state: &State,
     pool: &Pool,
@@ -153,7 +154,8 @@ fn plan(
     plan(&groups, most).into_iter().map(step).collect()
 }
 
-/// The primary of a group, and who may take over. Nobody while a copy is being filled: that would begin anew.
+/// Returns a PG's primary, followed by the candidates to replace it. There are none during a resync, which a move would
+/// restart.
 fn may_lead(state: &State, pg: &Pg, able: &BTreeSet<DeviceId>) -> Copies {
     let primary = pg.config.primary;
     let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != primary);
@@ -162,7 +164,7 @@ fn may_lead(state: &State, pg: &Pg, able: &BTreeSet<DeviceId>) -> Copies {
     primary.into_iter().chain(others.map(|member| member.device).filter(takes)).collect()
 }
 
-/// What there is to do now.
+/// Returns the primary moves to propose now.
 pub(super) fn commands(group: &RaftGroup, looks: &mut Looks) -> Vec<Body> {
     let now = group.log_time();
     group.read_stale(|state| looks.commands(state, now)).1

@@ -1,12 +1,12 @@
-//! Protected maintenances that are prepared: a server whose copies have all moved elsewhere enters it. Looked at from the state
-//! alone, so a new leader just goes on; apply proves again that nothing has come back meanwhile.
+//! Completes the entry into protected maintenance once all replicas have left the server. It depends only on the state,
+//! so a new leader simply continues. The state machine checks again that the server is still empty.
 
 use crate::{
     command::{Body, proto},
     state::{State, model::Sds},
 };
 
-/// Servers that may enter now.
+/// Returns a command for each server that is ready to enter maintenance.
 pub(crate) fn commands(state: &State) -> Vec<Body> {
     if state.is_recovering() {
         return Vec::new();

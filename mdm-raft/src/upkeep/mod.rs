@@ -1,15 +1,24 @@
-//! What the leader does of itself: it looks at what it has heard (`liveness`) and at the state, and has the group execute what
-//! follows.
+//! The leader's reconciler: compares heartbeats and health reports (`liveness`) with the replicated state, and proposes
+//! the resulting commands.
 //!
-//! Reading order: `worker` (ticks, probes, proposes), `chapter` (whose history it is), `judgement` (verdicts as
-//! commands), `homes` (what was lost for long gets another place), `leads` (who came or returned leads its share),
-//! `moves` (drains and rebalances), `maintenance` (who is prepared for it enters), `scrubs` (when pools are read
-//! through, and what devices say of their disks), `health` (what is logged of health reports), `reach` (what clients do
-//! not reach), `filling` (pools that fill up), `cuts` (volumes that go over to new layers; `api::cuts` drives them),
-//! `schedules` (snapshots that are taken and deleted by time).
+//! Reading order:
 //!
-//! Only the leader judges. Whatever it concludes takes effect as a logged command that names the process it was about,
-//! so a verdict that comes late hits nobody else.
+//! - `worker`: the loop that polls, probes and proposes
+//! - `chapter`: leadership marks
+//! - `judgement`: failure detection verdicts as commands
+//! - `homes`: rebuild targets for lost replicas
+//! - `leads`: balancing of primaries
+//! - `moves`: drains and rebalances
+//! - `maintenance`: entry into protected maintenance
+//! - `scrubs`: scrub scheduling and disk faults
+//! - `health`: status transitions and samples
+//! - `reach`: servers that clients cannot reach
+//! - `filling`: pool fullness
+//! - `cuts`: snapshot barriers, driven by `api::cuts`
+//! - `schedules`: scheduled snapshots and their retention
+//!
+//! Only the leader decides. Each verdict takes effect as a logged command that names the process concerned, so a late
+//! verdict cannot affect that process's successor.
 
 mod chapter;
 pub mod cuts;

@@ -1,10 +1,10 @@
-//! Copies on living devices that move: away from devices that are being drained, and to where they make the shares of a
-//! pool even, after a device or a server came, or came back empty.
+//! Plans moves of replicas between live devices: off draining devices, and to rebalance a pool after a device or server
+//! was added or came back empty.
 //!
-//! Planned anew from the state at each look, like new homes of lost copies: a new leader goes on where the last one was.
-//! What is lost comes first: only groups that lack nothing move, and a pool is evened out only while none of its groups
-//! lacks anything, nobody is in maintenance, and every device has stayed for a while. A drain goes before a rebalance. A few
-//! groups move at a time (`rebalance.groups_per_device`), so that devices have time for their clients.
+//! Each poll plans from the state alone, as for rebuild targets, so a new leader simply continues. Rebuilds take
+//! priority: only fully redundant placement groups (PGs) move, and a pool is rebalanced only while no PG is degraded,
+//! no server is in maintenance, and every device has been up for a while. A drain takes priority over a rebalance. Only
+//! a few PGs move at a time (`rebalance.groups_per_device`), to leave bandwidth for clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,40 +22,40 @@ use crate::{
     },
 };
 
-/// What decides whether the copies of a pool are even: when groups changed last, and who may hold how much.
+/// The inputs that decide whether a pool is balanced: the revision of its last PG change, and each device's weight.
 pub(super) type Shape = (Revision, Vec<(DeviceId, u64)>);
 
-/// A pool in which copies may have to move.
+/// The planning inputs of a pool whose replicas may have to move.
 #[derive(Debug)]
 pub(crate) struct Moving {
     pool: PoolId,
     copies: usize,
-    /// By position: number, epoch, primary.
+    /// Index, epoch and primary of each PG, in the order of `groups`.
     pgs: Vec<(PgIndex, Epoch, Option<DeviceId>)>,
-    /// Where their copies are when nothing moves any more.
+    /// Each PG's devices once the moves in flight have finished.
     groups: Vec<Copies>,
-    /// Groups that may begin to move now.
+    /// Whether each PG may start a move now.
     free: Vec<bool>,
     domains: BTreeMap<DeviceId, FaultDomain>,
     candidates: Vec<Candidate>,
-    /// Those that are given nothing now.
+    /// Devices that recently ran out of space and get no new replicas.
     without_room: BTreeSet<DeviceId>,
-    /// Copies on devices that are being drained.
+    /// Replicas on draining devices.
     orphans: Vec<Orphan>,
-    /// To be evened out, if there is nothing to drain.
+    /// Set if the pool should be rebalanced once there is nothing to drain.
     balance: Option<Shape>,
-    /// What the open rebalance says that is still to begin.
+    /// The number of moves that the open rebalance job has yet to start.
     planned: Option<u32>,
-    /// How many groups each device fills, or is being filled in.
+    /// The number of resyncs in which each device is the source or the target; `most` is the limit.
     busy: BTreeMap<DeviceId, u32>,
     most: u32,
 }
 
 impl Moving {
-    /// All pools in which there may be something to do.
+    /// Collects the pools that may need moves.
     pub(crate) fn all(state: &State, looks: &Looks, now: LogTime) -> Vec<Self> {
         let used = state.all_pools().filter(|pool| pool.used && state.pgs_of(pool.id).next().is_some());
-        // Once for all pools: this runs each second.
+        // Group the devices once for all pools, because this runs every second.
         let mut devices: BTreeMap<PoolId, Vec<&Device>> = BTreeMap::new();
         for device in state.all_devices() {
             if let Some(pool) = device.pool {
@@ -106,15 +106,15 @@ impl Moving {
         })
     }
 
-    /// Whether a pool is to be evened out now, if it is not known to be even.
+    /// Returns the pool's shape if the pool may be rebalanced now and is not known to be balanced.
     fn balance(state: &State, looks: &Looks, pool: &Pool, devices: &[&Device], now: LogTime) -> Option<Shape> {
         let wanted = state.open_job(pool.id, JobKind::Rebalance).is_some();
         if !wanted && (pool.left_alone || state.settings().get(Setting::RebalanceAuto) == 0) {
             return None;
         }
-        // All that are there, as `State::candidates` is when nobody is in maintenance.
+        // Matches `State::candidates` when no server is in maintenance.
         let stay = || devices.iter().filter(|device| device.draining.is_none());
-        // What is to leave comes first, and waits for what it waits for (maintenance, say).
+        // A drain takes priority, even while it is blocked, for example by maintenance.
         let leaves = |device: &&&Device| {
             device.draining.is_some() && state.pgs_of(pool.id).any(|pg| pg.places().any(|place| place == device.id))
         };
@@ -128,7 +128,7 @@ impl Moving {
             state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default(),
             stay()
                 .filter(|device| device.alive)
-                // One that has room again is looked at again.
+                // A full device has weight 0, so the shape changes when it has space again.
                 .map(|d| (d.id, if d.without_room(now).is_some() { 0 } else { d.capacity.get() }))
                 .collect(),
         );
@@ -140,7 +140,7 @@ impl Moving {
         calm.then_some(shape)
     }
 
-    /// The next command; none when nothing can move now. Says besides whether the pool is found even.
+    /// Returns the next command, or `None` if nothing can move now, and whether the pool is balanced.
     pub(crate) fn command(&self) -> (Option<Body>, bool) {
         if !self.orphans.is_empty() {
             let Self { pool, copies, groups, candidates, without_room, domains, orphans, .. } = self;
@@ -154,13 +154,13 @@ impl Moving {
             return (None, false);
         }
         let plan = placement::plan(&self.groups, self.copies, &self.candidates);
-        // Their shares count, or they would give up what they have; only nothing comes to them.
+        // Full devices stay in the plan so that they keep their replicas; only moves to them are dropped.
         let mut all = plan.map(|plan| plan.moves).unwrap_or_default();
         all.retain(|step| !self.without_room.contains(&step.to));
         let (total, even) = (all.len(), all.is_empty());
         let moves = self.some_of(all);
         let left = u32::try_from(total - moves.len()).unwrap_or(u32::MAX);
-        // An open job is told that there is nothing more to begin.
+        // An empty command tells the open job that no moves remain.
         let over = even && self.planned.is_some_and(|planned| planned > 0);
         let body = self.message(proto::MoveKind::Balance, &moves, left);
         let closing =
@@ -168,7 +168,7 @@ impl Moving {
         (body.or_else(|| over.then(closing)), even)
     }
 
-    /// Those that may begin now: no device fills, or is filled in, more groups than it should.
+    /// Selects the moves that can start now without exceeding any device's limit of concurrent resyncs.
     fn some_of(&self, moves: Vec<placement::Move>) -> Vec<placement::Move> {
         let mut busy = self.busy.clone();
         let mut begun = Vec::new();
@@ -196,7 +196,7 @@ impl Moving {
     }
 }
 
-/// Copies being filled count, whatever they are filled for.
+/// Counts the resyncs, of any cause, in which each device is the source or the target.
 fn busy(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
     let mut busy = BTreeMap::new();
     let mut fills = |pg: &Pg| {
@@ -210,7 +210,7 @@ fn busy(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
     busy
 }
 
-/// What there is to do now, planned on a thread of its own as new homes are.
+/// Returns the drain and rebalance commands to propose now. Planning runs on a blocking thread.
 pub(super) async fn commands(group: &RaftGroup, looks: &mut Looks) -> Vec<Body> {
     let now = group.log_time();
     let moving = group.read_stale(|state| Moving::all(state, looks, now)).1;

@@ -1,7 +1,7 @@
-//! What clients do not reach: from their reports into the log, and what primaries have to do with it.
+//! Logs which servers clients cannot reach, and tracks that for the choice of primaries.
 //!
-//! A report moves a lead inside the in-sync set at most (S23). What a client reaches again counts as missed for a while, the
-//! longer the more often that happened: leads do not follow a network card that comes and goes.
+//! A client's report can at most move the primary role within the in-sync set (S23). A server that is reachable again
+//! stays penalized for a time that doubles with each outage, so that primaries do not follow a flapping link.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,19 +19,20 @@ use crate::{
     },
 };
 
-/// A pair that has been well for so long is as any other.
+/// A client-server pair's outage history is dropped after this long without an outage.
 const FORGOTTEN_MS: u64 = 3_600_000;
-/// The longest that a server counts as missed after it is reached again.
+/// The longest penalty after a server becomes reachable again.
 const LONGEST_MS: u64 = 300_000;
 
-/// The clients whose reports say something else than what is logged.
+/// Returns a command for the clients whose reported reachability differs from the logged one.
 pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> {
     let heard = reports.unreached();
     let clients: Vec<_> = group.read_stale(|state| changes(state, heard)).1.into_iter().take(MAX_BATCH).collect();
     (!clients.is_empty()).then_some(Body::JudgeReach(proto::JudgeReach { clients }))
 }
 
-/// Of clients that were not heard in this leadership nothing is new; what silent ones said last is over.
+/// Compares reports with the logged state. A client without a report in this term is unchanged; a down client's list is
+/// cleared.
 fn changes(state: &State, mut heard: BTreeMap<SdcId, Vec<Unreached>>) -> Vec<proto::ClientReach> {
     let health = |id: SdcId| state.health_of(Component { kind: Kind::Sdc, id: id.get() });
     let silent = state.all_sdcs().map(|sdc| sdc.id);
@@ -42,7 +43,7 @@ fn changes(state: &State, mut heard: BTreeMap<SdcId, Vec<Unreached>>) -> Vec<pro
         let logged = known(id);
         now.retain(|unreached| state.sds(unreached.sds).is_some());
         for unreached in &mut now {
-            // Reports count from when they were sent; the first word stands.
+            // The start time varies with each report's delay, so keep the first logged time and reason.
             if let Some(before) = logged.iter().find(|before| before.sds == unreached.sds) {
                 unreached.since = before.since;
                 unreached.why.clone_from(&before.why);
@@ -63,7 +64,7 @@ fn message(id: SdcId, unreached: &[Unreached]) -> proto::ClientReach {
     proto::ClientReach { sdc_id: id.get(), unreached: unreached.iter().map(one).collect() }
 }
 
-/// When a client last did not reach a server, and how often that began.
+/// The outage history of one client-server pair: how many outages, the last time seen, and whether one is ongoing.
 #[derive(Clone, Copy, Debug)]
 struct Lapse {
     times: u32,
@@ -71,14 +72,14 @@ struct Lapse {
     present: bool,
 }
 
-/// What one leadership remembers of it between its looks.
+/// The reachability history that a leader keeps between polls.
 #[derive(Debug, Default)]
 pub(super) struct Reach {
     lapses: BTreeMap<(SdcId, SdsId), Lapse>,
     missed: Pairs,
 }
 
-/// Clients and servers that they do not reach: at present, and not long ago.
+/// The client-server pairs that are unreachable now, and those that were recently.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Pairs {
     now: BTreeSet<(SdcId, SdsId)>,
@@ -86,7 +87,7 @@ struct Pairs {
 }
 
 impl Reach {
-    /// Takes in what is known now; whether anything is other than at the last look.
+    /// Updates the history from the state. Returns whether the set of affected pairs changed.
     pub(super) fn look(&mut self, state: &State, now: LogTime) -> bool {
         let present: BTreeSet<_> = state.unreached().map(|(sdc, unreached)| (sdc.id, unreached.sds)).collect();
         for pair in &present {
@@ -111,7 +112,7 @@ impl Reach {
         is_news
     }
 
-    /// By device of a pool, how many of the clients that use the pool do not reach it.
+    /// Counts, for each device of the pool, the pool's clients that cannot reach it now or could not recently.
     pub(super) fn missed(&self, state: &State, pool: PoolId) -> Missed {
         let Pairs { now, lately } = &self.missed;
         if now.is_empty() && lately.is_empty() {

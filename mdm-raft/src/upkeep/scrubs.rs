@@ -1,5 +1,5 @@
-//! When pools are scrubbed, and what becomes of what devices say of their disks. Stateless over the state and the last
-//! beats: a new leader just goes on.
+//! Starts and ends pool scrubs, and logs the disk faults that devices report. It depends only on the replicated state
+//! and the latest heartbeats, so a new leader simply continues.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use crate::{
     },
 };
 
-/// One device's faults are noted so often at most; counts say how many there were.
+/// The minimum interval between log entries about one device's faults. The counters are cumulative.
 const NOTE_EVERY_MS: u64 = 60_000;
 
-/// What follows from a look.
+/// Returns the scrub and disk fault commands to propose now.
 pub(crate) fn commands(
     state: &State,
     now: LogTime,
@@ -44,7 +44,7 @@ fn note(state: &State, now: LogTime, id: DeviceId, faults: &DeviceFaults) -> Opt
     })
 }
 
-/// A scrub that is due, or one that every device in service has done its part of.
+/// Returns a command to start a scrub that is due, or to end one that every live device has finished.
 fn scrub(
     state: &State,
     now: LogTime,
@@ -57,12 +57,12 @@ fn scrub(
         let due = pool.used && interval_ms > 0 && now.get().saturating_sub(last) >= interval_ms;
         return due.then(|| Body::StartScrub(proto::StartScrub { pool: pool.name.clone() }));
     };
-    // Who was done may have got the lead of a group since whose last primary had not come to it. A beat that follows from
-    // every configuration there is says so.
+    // A finished device may since have become primary of a PG that is not yet scrubbed. So accept "done" only from a
+    // heartbeat that reflects the newest PG configurations.
     let newest = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
     let mut found = proto::ScrubFound::default();
     let mut devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive).peekable();
-    // Nobody has looked at anything.
+    // Without a live device nothing was scrubbed, so the scrub must not end.
     devices.peek()?;
     for device in devices {
         let (_, part) = disks.get(&device.id)?;

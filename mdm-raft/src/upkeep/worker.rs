@@ -1,5 +1,5 @@
-//! The leader's upkeep: bootstraps the cluster's identity, tries the ports of SDSs whose stream broke, and has the group
-//! execute what the tracker concludes.
+//! The leader's reconciler loop: bootstraps the cluster, probes SDSs whose heartbeat stream broke, and proposes the
+//! commands of the failure detector and the planners.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,14 +36,14 @@ use crate::{
 
 /// Well below `REFUSED`, so that a proof of death is acted on at once.
 const TICK: Duration = Duration::from_millis(50);
-/// Reports come each 10 s; looking at them each second is plenty.
+/// Health reports arrive every 10 s, so checking them once a second is enough.
 const REPORT_TICKS: u32 = 20;
-/// The length of a window in which disks are compared.
+/// The length, in ticks, of the window over which disk latencies are compared.
 const DISK_TICKS: u32 = 200;
-/// A port that answers at all answers within this, on a LAN.
+/// The connect timeout of a probe; ample on a LAN.
 const PROBE: Duration = Duration::from_millis(500);
 
-/// Works as long as this member leads, until `shutdown`.
+/// Runs the reconciler whenever this MDM is the leader, until `shutdown`.
 pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, reports: Reports, shutdown: Shutdown) {
     let work = async {
         let mut leader = group.leader();
@@ -76,9 +76,9 @@ struct Worker {
     group: RaftGroup,
     liveness: Liveness,
     reports: Reports,
-    /// Probes under way: one per SDS.
+    /// The SDSs with a probe in flight; at most one probe each.
     probing: Arc<Mutex<BTreeSet<SdsId>>>,
-    /// The last look held back verdicts (S23).
+    /// Whether the mass-failure guard held back verdicts in the last poll (S23).
     held: AtomicBool,
 }
 
@@ -86,7 +86,7 @@ impl Worker {
     async fn lead(&self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Of a hold that this leadership notes itself it is not the successor.
+        // A leader must not treat its own eviction hold as a predecessor's, which would lift the guard.
         let (began, mut held_here) = (self.group.log_time(), false);
         let mut leadership = Chapter::new();
         let mut slowness = Slowness::default();
@@ -134,15 +134,16 @@ impl Worker {
         }
     }
 
-    /// Gives copies of devices that were lost for long new homes, and evens out who leads. Beside `lead`, whose verdicts
-    /// wait for no plan.
+    /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `lead`, so that
+    /// planning never delays failure detection.
     async fn find_homes(&self) {
         let mut looks = tokio::time::interval(homes::LOOK);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut looked = leads::Looks::default();
         loop {
             looks.tick().await;
-            // Who is silent now may hold copies that are about to be missed, and this leader may be deaf.
+            // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
+            // partitioned.
             if !self.held.load(Ordering::Relaxed) {
                 self.propose_all(homes::commands(&self.group).await).await;
                 self.propose_all(homes::without_room(&self.group, self.liveness.no_room()).await).await;
@@ -153,7 +154,7 @@ impl Worker {
         }
     }
 
-    /// The disks in service.
+    /// Returns the pool and the slow flag of each live device.
     fn placed(&self) -> BTreeMap<DeviceId, Placed> {
         let (_, placed) = self.group.read_stale(|state| {
             let in_service = state.all_devices().filter(|device| device.alive);
@@ -164,7 +165,7 @@ impl Worker {
         placed
     }
 
-    /// Says that too many are silent to be believed, and hands over to somebody who may hear better.
+    /// Records that implausibly many SDSs are silent, and transfers leadership to an MDM that may still reach them.
     async fn doubt(&self, held: &TooMany) {
         let why = format!(
             "{} of {} SDSs are silent at once: another leader looks before they are taken for lost",
@@ -175,7 +176,7 @@ impl Worker {
         self.group.hand_over().await;
     }
 
-    /// The first leader of a new cluster gives it its identity and first secret. A later try is refused.
+    /// Proposes a new cluster's id and first secret. The state machine rejects a second bootstrap.
     async fn bootstrap(&self) {
         let mut secret = vec![0; 32];
         if SystemRandom::new().fill(&mut secret).is_err() {
@@ -187,7 +188,7 @@ impl Worker {
         self.propose_all(vec![Body::BootstrapCluster(bootstrap)]).await;
     }
 
-    /// The next step of a rotation of the secret, if one is under way and may go on.
+    /// Returns the next step of a secret rotation, if one is running and ready to advance.
     fn rotation(&self) -> Option<Body> {
         let now = self.group.log_time();
         let step = self.group.read_stale(|state| {
@@ -201,7 +202,7 @@ impl Worker {
         step.1
     }
 
-    /// Side by side: one log sync carries them all.
+    /// Proposes the commands concurrently, so that they share one log sync.
     async fn propose_all(&self, bodies: Vec<Body>) {
         let proposals = bodies.into_iter().map(|body| async {
             let said = describe(&body);
@@ -212,7 +213,7 @@ impl Worker {
                     None if !judged.is_empty() => tell_results(&judged, &outcome),
                     None if quiet => tracing::debug!("{said}"),
                     None => tracing::info!("{said}"),
-                    // The state moved on: a newer process registered, say. The next tick judges anew.
+                    // The state changed, for example because a newer process registered. The next tick decides again.
                     Some(error) => tracing::info!("{said}: not done: {error}"),
                 },
                 Err(error) => tracing::warn!("{said}: {error}"),
@@ -221,14 +222,14 @@ impl Worker {
         futures::future::join_all(proposals).await;
     }
 
-    /// Tries the control ports of SDSs whose stream broke, one try at a time each.
+    /// Probes the control port of each SDS whose heartbeat stream broke, with one probe in flight per SDS.
     fn probe(&self) {
         for (sds, process) in self.liveness.to_probe() {
             let address = self.group.read_stale(|state| {
                 let registration = state.sds(sds)?.registration.as_ref()?;
                 let is_local = |address: &str| address.parse::<Endpoint>().is_ok_and(|endpoint| endpoint.is_local());
                 let (control, data) = (&registration.addresses.control, &registration.addresses.data);
-                // A loopback port of this host says nothing of a server on another one.
+                // Probing a loopback address says nothing about a server on another host.
                 let may_be_elsewhere = is_local(control) && !data.is_empty() && !is_local(data);
                 (registration.process == process && !may_be_elsewhere).then(|| control.clone())
             });
@@ -251,14 +252,15 @@ fn lock(probing: &Mutex<BTreeSet<SdsId>>) -> std::sync::MutexGuard<'_, BTreeSet<
     probing.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether the kernel there says that nobody listens. Anything else, a timeout above all, proves nothing (S8).
+/// Returns whether the connection is refused. Any other result, especially a timeout, is no proof of death (S8).
 async fn refuses(address: &str) -> bool {
     let Ok(endpoint) = address.parse::<Endpoint>() else { return false };
     let answer = tokio::time::timeout(PROBE, endpoint.connect()).await;
     matches!(answer, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// The SDSs that ever registered. Devices are looked at once, not once for each SDS: this runs twenty times a second.
+/// Lists all registered SDSs for the failure detector. Makes one pass over the devices, because it runs twenty times a
+/// second.
 fn registered_sds(state: &State, now: LogTime) -> Vec<Known> {
     let mut devices: BTreeMap<SdsId, Vec<&Device>> = BTreeMap::new();
     for device in state.all_devices() {
@@ -286,7 +288,7 @@ fn registered_sds(state: &State, now: LogTime) -> Vec<Known> {
         .collect()
 }
 
-/// One line for the log; never the body itself, which may hold a secret (I7).
+/// Describes a command in one log line. Never prints the body, which may contain a secret (I7).
 fn describe(body: &Body) -> String {
     match body {
         Body::BootstrapCluster(_) => "bootstrapping the cluster".to_owned(),

@@ -1,10 +1,10 @@
-//! One attempt to have all primaries of some pools close a layer at one moment. Knows neither sockets nor clocks: what
-//! servers say comes in, what they are to be told goes out.
+//! One attempt at a snapshot barrier: all primaries of the affected pools close a layer at the same moment. A pure
+//! state machine that takes the servers' replies and returns orders.
 //!
-//! **Why what it lets pass is a snapshot** (L3): nobody is told to open before everybody has closed. Each that then
-//! says that it was closed until it was told has let no write into its new layer before. So at one moment all old
-//! layers were closed and all new ones empty. Whoever led a group meanwhile and was not asked has made the attempt void
-//! by the command that gave it the lead (L4).
+//! **Why the result is a consistent snapshot** (L3): no primary is told to open its write gate before all have closed
+//! theirs. A primary that confirms that its gate stayed closed until that order has admitted no write to its new layer
+//! earlier. So there was a moment at which all old layers were closed and all new ones empty. If another device became
+//! a primary meanwhile, the command that promoted it voided the attempt (L4).
 
 use std::collections::BTreeSet;
 
@@ -15,63 +15,63 @@ use crate::state::{
     model::{Cut, CutId},
 };
 
-/// An attempt of a cut: orders and answers name it, so that those of another one are not taken for its own.
+/// Identifies one attempt at a barrier. Orders and replies carry it, so that attempts cannot be confused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AttemptId {
-    /// The cut.
+    /// The barrier.
     pub cut: CutId,
-    /// From 1.
+    /// The attempt's number, starting at 1.
     pub attempt: u32,
 }
 
-/// What a server or one of its devices is told.
+/// An order to a server or to one of its devices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
-    /// Answer when the map of this revision is in force at all your devices (L2).
+    /// Reply once all the server's devices have applied the map of this revision (L2).
     Prepare(SdsId, Revision),
-    /// Hold back writes of the cut's volumes, and write their new layers from then on.
+    /// Close the write gate of the barrier's volumes; later writes go to their new layers.
     Close(Member),
-    /// Let them go.
+    /// Open the gate and release the held writes.
     Open(Member),
 }
 
-/// What servers and their devices answer, and what the driver's clock says.
+/// An input to the attempt: a reply from a server or device, or a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Heard {
-    /// The map is in force there.
+    /// The server has applied the map.
     Prepared(SdsId),
-    /// It holds writes back.
+    /// The primary has closed its gate.
     Closed(Member),
-    /// It has let them go. Whether it had held them back without a break since it closed: a gate opens by itself after
-    /// a while.
+    /// The primary has opened its gate. The flag says whether the gate stayed closed until the order; a gate also opens
+    /// on a timeout.
     Opened(Member, bool),
-    /// All that it had ordered when it closed is on disk on every in-sync copy (L7).
+    /// All writes that the primary had sequenced before closing are durable on every in-sync replica (L7).
     Settled(Member),
-    /// The step that it is at takes too long.
+    /// The current step timed out.
     Late,
 }
 
 /// How an attempt ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// What the cut is for is on disk everywhere.
+    /// The barrier held, and all writes before it are durable.
     Good,
-    /// Nothing may come of this attempt, and why.
+    /// The attempt failed for this reason and must have no effect.
     Failed(String),
 }
 
-/// Where an attempt is. It never goes back.
+/// The phase of an attempt. It only advances.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
-    /// Servers learn of it. IO goes on.
+    /// Servers apply the map that announces the barrier. IO continues.
     Preparing,
-    /// Writes begin to wait.
+    /// Primaries close their gates, and writes wait.
     Closing,
-    /// Everybody has closed. Writes go on.
+    /// All gates have closed and are being reopened. Writes resume.
     Opening,
 }
 
-/// See the module.
+/// The state machine of one barrier attempt.
 #[derive(Clone, Debug)]
 pub struct Cutting {
     id: AttemptId,
@@ -79,7 +79,7 @@ pub struct Cutting {
     step: Step,
     servers: BTreeSet<SdsId>,
     leads: BTreeSet<Member>,
-    /// Who has not answered the last order.
+    /// The primaries that have not answered the latest order.
     silent: BTreeSet<Member>,
     unprepared: BTreeSet<SdsId>,
     unsettled: BTreeSet<Member>,
@@ -87,9 +87,9 @@ pub struct Cutting {
 }
 
 impl Cutting {
-    /// Takes part: every server with an in-sync copy in a pool of the cut, because a copy that does not know of a new
-    /// primary would go on to confirm the writes of the old one; and every device that leads there, in the life that
-    /// the state names.
+    /// Starts an attempt. Every primary in the barrier's pools takes part, in the incarnation that the state records.
+    /// So does every server with an in-sync replica there, because a secondary unaware of a new primary would keep
+    /// acknowledging the old one's writes.
     pub fn begin(cut: &Cut, state: &State) -> Self {
         let pools: BTreeSet<PoolId> =
             cut.volumes.iter().filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();
@@ -114,18 +114,18 @@ impl Cutting {
         }
     }
 
-    /// Which attempt it is.
+    /// Returns the attempt's id.
     pub const fn id(&self) -> AttemptId {
         self.id
     }
 
-    /// How far it is.
+    /// Returns the current phase.
     pub const fn step(&self) -> Step {
         self.step
     }
 
-    /// What was said and not answered yet: the first orders, and those to say again on a new connection. Said twice
-    /// they do no harm, because a gate closes once for each attempt.
+    /// Returns the unanswered orders, to send initially or again after a reconnect. Duplicates are harmless, because a
+    /// gate closes only once per attempt.
     pub fn orders(&self) -> Vec<Order> {
         if self.failed.is_some() {
             return Vec::new();
@@ -138,7 +138,7 @@ impl Cutting {
         }
     }
 
-    /// What follows from an answer. One that comes twice, too late or from somebody who was not asked says nothing.
+    /// Handles an input and returns the orders that follow. Ignores duplicate, late and unsolicited replies.
     pub fn hear(&mut self, heard: Heard) -> Vec<Order> {
         if self.failed.is_some() {
             return Vec::new();
@@ -157,7 +157,7 @@ impl Cutting {
                 }
                 None
             }
-            // A disk may be faster than the others' gates.
+            // A primary's writes may be durable before the other primaries have closed.
             Heard::Settled(member) if self.step >= Step::Closing => {
                 self.unsettled.remove(&member);
                 None
@@ -174,7 +174,7 @@ impl Cutting {
         self.orders()
     }
 
-    /// How it ended; none: it goes on.
+    /// Returns the result, or `None` while the attempt is running.
     pub fn verdict(&self) -> Option<Verdict> {
         if let Some(why) = &self.failed {
             return Some(Verdict::Failed(why.clone()));
@@ -183,7 +183,7 @@ impl Cutting {
         done.then_some(Verdict::Good)
     }
 
-    /// Who keeps it from going on, for people.
+    /// Describes, for operators, which server or device blocks the attempt.
     fn waits_for(&self) -> String {
         let first = |members: &BTreeSet<Member>| members.first().map(ToString::to_string).unwrap_or_default();
         match self.step {

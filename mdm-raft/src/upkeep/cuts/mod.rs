@@ -1,8 +1,8 @@
-//! Cuts as one leadership drives them: each open one has an attempt, or waits for the next. Pure: state, answers of
-//! servers and log time come in, orders to servers and commands to propose go out.
+//! Drives snapshot barriers during one leader term: each open barrier has a running attempt or waits for a retry. Pure:
+//! the inputs are the state, server replies and log time; the outputs are orders to servers and commands to propose.
 //!
-//! A leader drives only attempts that began while it led. What it finds open it begins anew, so no two leaders ever
-//! drive one attempt.
+//! A leader drives only attempts that started in its own term, and retries any that it inherits, so no two leaders
+//! drive the same attempt.
 
 mod attempt;
 mod rounds;
@@ -22,44 +22,43 @@ use crate::{
     },
 };
 
-/// Between the first two attempts. It doubles with each.
+/// The pause after the first failed attempt. It doubles with each further one.
 const FIRST_PAUSE_MS: u64 = 100;
 const LONGEST_PAUSE_MS: u64 = 2_000;
-/// Nobody waits longer for a snapshot: what keeps it from being taken needs a person.
+/// A barrier that still fails after this long is abandoned; the cause needs an operator.
 const GIVE_UP_MS: u64 = 30_000;
-/// Gates open by themselves after 40 ms. Who has not answered by now was not closed with the others.
+/// The timeout of the closing phase. Gates reopen by themselves after 40 ms, so a later reply is useless.
 const CLOSE_WITHIN_MS: u64 = 200;
-/// A server that does not answer for 3 s is lost, and its groups get other primaries, which ends the attempt. Disks may
-/// be slow.
+/// The timeout of the other phases, which allows for slow disks. A silent server ends the attempt sooner: after 3 s it
+/// is declared down and its PGs fail over.
 const STEP_WITHIN_MS: u64 = 10_000;
 
-/// What follows from a look.
+/// The actions that result from one poll.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Todo {
-    /// To servers.
+    /// Orders to send to servers.
     pub orders: Vec<(AttemptId, Order)>,
-    /// To the log.
+    /// Commands to propose.
     pub commands: Vec<Body>,
 }
 
 #[derive(Debug)]
 enum Driven {
-    /// Under way, at this step since then.
+    /// An attempt is running, and has been in this phase since this time.
     Runs(Box<Cutting>, Step, LogTime),
-    /// Over. The next one begins then.
+    /// The attempt failed; the next one starts at `until`.
     Rests { attempt: u32, why: String, until: LogTime },
-    /// Over, and another one would fare no better.
+    /// The attempt failed, and a retry would fail too.
     Hopeless { attempt: u32, why: String },
 }
 
-/// See the module.
+/// The progress of each open barrier.
 #[derive(Debug, Default)]
 pub struct Cuts(BTreeMap<CutId, Driven>);
 
 impl Cuts {
-    /// Looks at the state: begins attempts that are new, ends those that are over, and gives up what has failed for
-    /// long. `leads_since` is the first revision of this leadership. Each command says which attempt it is about, so it
-    /// may be said again.
+    /// Starts new attempts, ends finished ones, and abandons barriers that keep failing. `leads_since` is the first
+    /// revision of this leader term. The returned commands are safe to repeat.
     pub fn look(&mut self, state: &State, leads_since: Revision, now: LogTime) -> Todo {
         self.0.retain(|id, _| state.cut(*id).is_some());
         let mut todo = Todo::default();
@@ -73,7 +72,7 @@ impl Cuts {
         todo
     }
 
-    /// What follows from the answer of a server to an attempt. One that is over needs none.
+    /// Passes a server's reply to its attempt and returns the resulting orders. Ignores replies to ended attempts.
     pub fn hear(&mut self, id: AttemptId, heard: Heard) -> Vec<(AttemptId, Order)> {
         match self.0.get_mut(&id.cut) {
             Some(Driven::Runs(cutting, ..)) if cutting.id() == id => {
@@ -83,7 +82,7 @@ impl Cuts {
         }
     }
 
-    /// The orders that have no answer yet, to be said again on a new connection.
+    /// Returns the unanswered orders, to resend after a reconnect.
     pub fn unanswered(&self) -> Vec<(AttemptId, Order)> {
         let running = self.0.values().filter_map(|driven| match driven {
             Driven::Runs(cutting, ..) => Some(cutting),
@@ -92,15 +91,15 @@ impl Cuts {
         running.flat_map(|cutting| cutting.orders().into_iter().map(|order| (cutting.id(), order))).collect()
     }
 
-    /// An attempt has found that its cut must not be made: a shrink would cut off data (S16).
+    /// Fails the barrier without a retry, for example because a shrink would discard data (S16).
     pub fn give_up(&mut self, id: AttemptId, why: String) {
         if let Some(driven) = self.0.get_mut(&id.cut).filter(|driven| driven.attempt() == id.attempt) {
             *driven = Driven::Hopeless { attempt: id.attempt, why };
         }
     }
 
-    /// The log has refused a command about an attempt: there is no room for a layer, or the attempt became void a
-    /// moment ago. It is over, and the next one may fare better.
+    /// Schedules a retry after the state machine rejected a command for this attempt, for example because the attempt
+    /// had just been voided.
     pub fn refused(&mut self, id: AttemptId, why: String, now: LogTime) {
         if let Some(driven) = self.0.get_mut(&id.cut).filter(|driven| driven.attempt() == id.attempt) {
             *driven = Driven::rests(id.attempt, why, now);
@@ -110,7 +109,7 @@ impl Cuts {
 
 fn begin(cut: &Cut, state: &State, leads_since: Revision, now: LogTime, todo: &mut Todo) -> Driven {
     if cut.since < leads_since {
-        // Its orders may still be on their way, and nobody knows what was answered.
+        // The previous leader's orders may still be in flight, and the replies to them are unknown.
         let why = "the MDM that led it does not lead any more".to_owned();
         return Driven::Rests { attempt: cut.attempt, why, until: now };
     }
@@ -132,7 +131,7 @@ impl Driven {
         }
     }
 
-    /// What became of it since the last look.
+    /// Applies timeouts and failures since the last poll.
     fn after(self, cut: &Cut, now: LogTime) -> Self {
         let Self::Runs(mut cutting, step, since) = self else { return self };
         let since = if cutting.step() == step { since } else { now };

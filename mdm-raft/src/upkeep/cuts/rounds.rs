@@ -1,7 +1,7 @@
-//! Moves as one leadership drives them: when a round is copied, and what comes next. Pure.
+//! Drives the copy rounds of volume moves during one leader term. Pure.
 //!
-//! Applications wait during the last round, so that begins only after one that was short. The next one has about as much to
-//! copy as was written meanwhile, and the servers slow down a volume that writes faster than they copy.
+//! Application IO is held during the last round, so that round starts only after a short one. Each round copies what
+//! was written during the previous one, and the servers throttle a volume that is written faster than they can copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,27 +19,29 @@ use crate::{
     state::State,
 };
 
-/// Round n counts as short if it takes n times this: large volumes and slow disks never reach the first limit.
+/// Round n counts as short if it takes at most n times this. The limit grows so that large volumes and slow disks also
+/// finish.
 const SHORT_MS: u64 = 100;
-/// Applications go on when the last round, or its cut, has taken so long: before
-/// their clients would send their requests again.
+/// The longest that the last round or its barrier may hold IO; shorter than the clients' resend timeout.
 pub(super) const LONGEST_HOLD_MS: u64 = 4_000;
-/// Rounds halve, so a petabyte takes fewer. Each keeps a layer until the move is over.
+/// Each round halves the remaining data, so even a petabyte needs fewer. Each round keeps a layer until the move ends.
 const MAX_ROUNDS: u32 = 64;
 
-/// The round that each move is at, and since when.
+/// The current round of each move, and its start time.
 #[derive(Debug, Default)]
 pub struct Rounds(BTreeMap<VtreeId, (u32, LogTime)>);
 
 impl Rounds {
-    /// The commands that follow from what devices have reported. Each names its round, so it may be said again.
+    /// Returns the commands that follow from the devices' progress reports. Each names its round, so repeating it is
+    /// safe.
     pub fn look(&mut self, state: &State, reports: &[&MoveProgress], now: LogTime) -> Vec<Body> {
         let (before, mut commands) = (std::mem::take(&mut self.0), Vec::new());
         for (tree, moving) in state.all_moves() {
             let (to_tree_id, round) = (moving.to_tree.get(), moving.round);
             let since = before.get(&moving.to_tree).filter(|(at, _)| *at == round).map_or(now, |(_, since)| *since);
             self.0.insert(moving.to_tree, (round, since));
-            // The time of a cut that is given up counts for the round before, so the next cut holds no IO.
+            // An abandoned barrier's time counts towards the previous round, which is then not short, so the next
+            // barrier holds no IO.
             if state.cut_of_move(moving).is_some() {
                 continue;
             }
@@ -70,7 +72,7 @@ impl Rounds {
 
 fn next_step(moving: &Move, is_copied: bool, took_ms: u64) -> Option<MoveStep> {
     match (moving.last, is_copied) {
-        // Its first cut was given up.
+        // The move's first barrier was abandoned.
         _ if moving.round == 0 => Some(MoveStep::NextRound),
         (true, true) => Some(MoveStep::Switch),
         (true, false) => (took_ms > LONGEST_HOLD_MS).then_some(MoveStep::Resume),
