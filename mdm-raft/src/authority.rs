@@ -1,7 +1,7 @@
-//! Signs certificates for the cluster's processes. Pure but for the randomness of keys and serial numbers: the time is an argument.
+//! The cluster's certificate authority (CA). Pure except for random keys and serial numbers: the time is an argument.
 //!
-//! A certificate says whom it is for as a URI ([`Member`]), and the hosts beside it only serve programs that know no such
-//! names: browsers, and what reads metrics.
+//! A certificate identifies its holder by a URI ([`Member`]). Its host names are only for programs that do not
+//! understand that URI, such as browsers and metrics scrapers.
 
 use std::net::IpAddr;
 
@@ -20,22 +20,22 @@ use rustls::{
 };
 use time::{Duration, OffsetDateTime};
 
-/// How long a process's certificate is good.
+/// The validity period of a process's certificate.
 pub const CERTIFICATE_LIFE: Duration = Duration::days(90);
-/// Clocks differ, and a certificate must be good at once.
+/// Certificates are backdated by this much, so that they are valid at once despite clock skew.
 const CLOCKS_DIFFER: Duration = Duration::days(1);
-/// DNS names and IP addresses in one certificate, which is sent in every handshake.
+/// The maximum number of DNS names and IP addresses per certificate, which is sent in every handshake.
 const MAX_HOSTS: usize = 16;
 
-/// A point of P-256, not compressed: `4`, then both coordinates.
+/// The length of an uncompressed P-256 point: the byte `4`, then both coordinates.
 const POINT_BYTES: usize = 65;
 
-/// The public half of a process's key.
+/// A process's P-256 public key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PublicKey([u8; POINT_BYTES]);
 
 impl PublicKey {
-    /// From what a process sent; none: it is no such point.
+    /// Parses an uncompressed point. Returns `None` if the length or the prefix is wrong.
     pub fn of(bytes: &[u8]) -> Option<Self> {
         let point: [u8; POINT_BYTES] = bytes.try_into().ok()?;
         (point[0] == 4).then_some(Self(point))
@@ -52,31 +52,31 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// One generation of a cluster's authority.
+/// One generation of the cluster CA.
 pub struct Signer {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
-    /// Its certificate by the one before it, if that signed for it.
+    /// This CA's cross-signed certificate from its predecessor; empty if there is none.
     between: String,
-    /// The certificates of those before it, of both kinds.
+    /// The self-signed and cross-signed certificates of all earlier CAs.
     older: String,
 }
 
 impl Signer {
-    /// A new one.
+    /// Creates a self-signed CA.
     ///
     /// # Errors
-    /// When the system gives no randomness.
+    /// If the system random number generator fails.
     pub fn found(cluster: ClusterId, generation: u32) -> Result<Self, Error> {
         let (key, params) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, params(cluster, generation));
         let certificate = params.self_signed(&key)?.pem();
         Ok(Self { issuer: Issuer::new(params, key), certificate, between: String::new(), older: String::new() })
     }
 
-    /// A new one that this one vouches for: who trusts this one believes it at once.
+    /// Creates a CA cross-signed by this one, so that peers that trust this CA accept it at once.
     ///
     /// # Errors
-    /// When the system gives no randomness.
+    /// If the system random number generator fails.
     pub fn successor(&self, cluster: ClusterId, generation: u32) -> Result<Self, Error> {
         let next = Self::found(cluster, generation)?;
         let mut params = params(cluster, generation);
@@ -85,10 +85,10 @@ impl Signer {
         Ok(Self { between: vouched, older: [&*self.certificate, &self.between, &self.older].concat(), ..next })
     }
 
-    /// The one that has this key, this certificate, this one by the authority before it, and these of all before it.
+    /// Loads a CA from its key, its self-signed and cross-signed certificates, and the certificates of all earlier CAs.
     ///
     /// # Errors
-    /// When the key is none.
+    /// If the key cannot be parsed.
     pub fn of(
         cluster: ClusterId,
         generation: u32,
@@ -99,23 +99,24 @@ impl Signer {
         Ok(Self { issuer, certificate: certificate.to_owned(), between: between.to_owned(), older: older.to_owned() })
     }
 
-    /// Its own certificate, as PEM.
+    /// Returns the CA's self-signed certificate as PEM.
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 
-    /// Its certificate by the one before it, as PEM.
+    /// Returns the CA's cross-signed certificate from its predecessor as PEM, or an empty string.
     pub fn between(&self) -> &str {
         &self.between
     }
 
-    /// Its private key, as PKCS #8: for the replicated state and nobody else (I7).
+    /// Returns the CA's private key as PKCS #8. It may be stored only in the replicated state (I7).
     pub fn key(&self) -> Vec<u8> {
         self.issuer.key().serialize_der()
     }
 
-    /// Says whose key this is, as PEM. The certificates of all authorities follow, so that who trusts one of them, or
-    /// knows only its fingerprint, can verify. Entries of `hosts` that are no DNS name or IP address are left out.
+    /// Issues a certificate for `key` and returns the PEM chain. The chain includes all CA generations, so that a peer
+    /// that trusts any of them, or knows only its fingerprint, can verify it. Skips `hosts` that are neither DNS names
+    /// nor IP addresses.
     ///
     /// # Errors
     /// None that a valid key and address can cause.
@@ -179,7 +180,7 @@ fn serial_number() -> SerialNumber {
     SerialNumber::from_slice(&rand::random::<[u8; 16]>())
 }
 
-/// What the certificates of one authority say of it. From these, and the key, it can be had again.
+/// Returns the certificate parameters of a CA generation. Together with the key they recreate the issuer.
 fn params(cluster: ClusterId, generation: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();

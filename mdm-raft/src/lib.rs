@@ -1,8 +1,9 @@
 //! The replicated metadata manager: one Raft group that owns topology, volumes, placement, health and authorisation.
 //!
-//! Reading order: [`command`], [`state`] and [`placement`] decide what a command does, without I/O; [`raft`] orders
-//! commands and keeps them, the state they lead to and the snapshots of it; [`liveness`] has what the leader hears of the
-//! others, [`api`] takes requests, [`authority`] signs for processes, [`upkeep`] is what the leader does of itself, and [`daemon`] puts a process together.
+//! Reading order: [`command`], [`state`] and [`placement`] define what a command does, without I/O. [`raft`] replicates
+//! commands and persists the log, the state and its snapshots. [`liveness`] tracks heartbeats and health reports on the
+//! leader, [`api`] serves requests, [`authority`] is the cluster CA, [`upkeep`] is the leader's reconciler, and
+//! [`daemon`] assembles the process.
 
 pub mod api;
 pub mod authority;
@@ -24,6 +25,6 @@ pub mod pb {
     #![allow(missing_docs, unreachable_pub, clippy::all, clippy::unwrap_used)]
     include!(concat!(env!("OUT_DIR"), "/mdm_proto.rs"));
 
-    /// All of them as one descriptor set, for the reflection service.
+    /// The descriptor set of these types, for the reflection service.
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mdm_descriptors.bin"));
 }

@@ -4,14 +4,13 @@
 //! "PFLEXBAK"  format u32                               2 if it has trees or cuts, which older versions cannot read; else 1
 //! block: length u32, kind u8, payload, crc32c u32      1 head, then 2 rows (many), then 3 end
 //! ```
-//! Numbers are little-endian; `length` is the payload's. A block's checksum also covers its place in the file and its kind,
-//! so that one that was lost, doubled or moved is noticed; the end block counts the rows and has the SHA-256 of all before
-//! it. Payloads are `proto/backup.proto`.
+//! Numbers are little-endian, and `length` is the payload's length. A block's checksum also covers its sequence number
+//! and kind, which detects missing, duplicated and reordered blocks. The end block holds the row count and the SHA-256
+//! of everything before it. Payloads are defined in `proto/backup.proto`.
 //!
-//! Rows, not database files: a row has a format of its own, the files of RocksDB are another program's. Exactly-once
-//! sessions are left out, as no client may be answered by an outcome of before (S17), and so are secrets, passwords and what
-//! stands for people in calls: a restored cluster makes new ones, and a backup that is stolen signs nothing and opens
-//! nothing (S19, I7).
+//! A backup holds rows rather than RocksDB files, so that pflex controls the format. It omits exactly-once sessions, so
+//! that no client gets an outcome from before the restore (S17). It also omits secrets, passwords and credentials: a
+//! restored cluster creates new ones, and a stolen backup can neither sign nor authenticate (S19, I7).
 
 mod read;
 mod write;
@@ -25,17 +24,16 @@ use crate::{pb::pflex::mdm::backup::v1 as proto, state::Table};
 const MAGIC: &[u8; 8] = b"PFLEXBAK";
 /// The newest format this version knows.
 const FORMAT: u32 = 2;
-/// Without rows of trees and cuts.
+/// The format of a backup without volume trees and snapshot barriers.
 const PLAIN: u32 = 1;
-/// A block larger than this is damage, not data: rows are collected to a quarter of a mebibyte, and one row is at most a
-/// command.
+/// A larger block counts as corruption: blocks are filled to 256 KiB, and a row is no larger than a command.
 const MOST_BLOCK_BYTES: u32 = 16 << 20;
 
 const HEAD: u8 = 1;
 const ROWS: u8 = 2;
 const END: u8 = 3;
 
-/// What a backup says of itself.
+/// The header of a backup.
 pub type Head = proto::Head;
 
 /// Whether rows of this table belong into a backup.

@@ -1,5 +1,5 @@
-//! Reading a backup, and refusing one that is not whole. Nothing of a file is believed before all of it was checked: who
-//! acts on it reads to the end first.
+//! Reads and verifies a backup. The digest is checked at the end block, so callers must read to the end before acting
+//! on any row.
 
 use std::io::{self, Read};
 
@@ -9,27 +9,27 @@ use ring::digest::{self, SHA256};
 use super::{END, FORMAT, HEAD, Head, MAGIC, MOST_BLOCK_BYTES, ROWS, checksum, proto};
 use crate::state::Table;
 
-/// Why a file is not taken for a backup. Each `Display` is one line that says what and where.
+/// Why a file is rejected as a backup. Each `Display` is one line that says what is wrong and where.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// It is something else.
+    /// The file does not start with the backup magic.
     #[error("it is not a pflex backup")]
     NotABackup,
-    /// A newer version made it.
+    /// The file has a newer format.
     #[error("it has backup format {found}, this version reads up to {known}; restore with the version that made it")]
     NewerFormat {
-        /// Its format.
+        /// The file's format version.
         found: u32,
-        /// The newest this version knows.
+        /// The newest format that this build reads.
         known: u32,
     },
-    /// It ends before its end block.
+    /// The file is truncated before its end block.
     #[error("it is cut short: it ends in the block at byte {at}; take another copy of it")]
     Short {
         /// Where the last, incomplete block begins.
         at: u64,
     },
-    /// What is there is not what was written.
+    /// The file is corrupt.
     #[error("it is damaged at byte {at}: {what}; take another copy of it")]
     Damaged {
         /// Where the bad block begins.
@@ -37,13 +37,13 @@ pub enum BackupError {
         /// What is wrong.
         what: String,
     },
-    /// It has a table that this version does not know.
+    /// The file has a table that this build does not know.
     #[error("it has the table {table}, which this version does not know; restore with the version that made it")]
     NewerTable {
         /// The table's name.
         table: String,
     },
-    /// It cannot be read.
+    /// Reading the file failed.
     #[error("it cannot be read: {0}")]
     Io(#[source] io::Error),
 }
@@ -69,7 +69,7 @@ pub struct BackupReader<R> {
 }
 
 impl<R: Read> BackupReader<R> {
-    /// Reads as far as the head.
+    /// Reads and checks the magic, the format version and the header block.
     ///
     /// # Errors
     /// See [`BackupError`].
@@ -91,12 +91,12 @@ impl<R: Read> BackupReader<R> {
         Ok(reader)
     }
 
-    /// What it says of itself.
+    /// Returns the backup's header.
     pub const fn head(&self) -> &Head {
         &self.head
     }
 
-    /// The next rows; none after the end block, which must be the last thing in the file.
+    /// Returns the next block of rows, or `None` after the end block, which must be last in the file.
     ///
     /// # Errors
     /// See [`BackupError`].
@@ -151,7 +151,7 @@ impl<R: Read> BackupReader<R> {
         Ok(u32::from_le_bytes(bytes.try_into().expect("four were taken")))
     }
 
-    /// Exactly `length` bytes of the block that begins at `block`.
+    /// Reads exactly `length` bytes. `block` is the current block's offset, for errors.
     fn take(&mut self, length: usize, block: u64) -> Result<Vec<u8>, BackupError> {
         let mut bytes = vec![0; length];
         match self.from.read_exact(&mut bytes) {

@@ -1,4 +1,4 @@
-//! Writing a backup: rows in, blocks out, a digest over everything at the end.
+//! Writes a backup: packs rows into checksummed blocks, followed by a digest of the whole file.
 
 use std::io::{self, Write};
 
@@ -8,7 +8,7 @@ use ring::digest::{self, SHA256};
 use super::{END, FORMAT, HEAD, Head, MAGIC, PLAIN, ROWS, checksum, proto};
 use crate::state::Table;
 
-/// Rows of one block. Small enough to be sent as one message.
+/// The target size of a block of rows; small enough for one message.
 const BLOCK_BYTES: usize = 256 << 10;
 
 /// Writes one backup.
@@ -23,10 +23,11 @@ pub struct BackupWriter<W> {
 }
 
 impl<W: Write> BackupWriter<W> {
-    /// Begins a backup. `layered`: it will have rows of trees or cuts.
+    /// Starts a backup. Set `layered` if it will contain volume trees or snapshot barriers, which need the newer
+    /// format.
     ///
     /// # Errors
-    /// The writer's.
+    /// If writing fails.
     pub fn new(to: W, head: &Head, layered: bool) -> io::Result<Self> {
         let digest = digest::Context::new(&SHA256);
         let mut writer = Self { to, digest, number: 0, rows: 0, table: None, block: Vec::new(), bytes: 0 };
@@ -36,10 +37,10 @@ impl<W: Write> BackupWriter<W> {
         Ok(writer)
     }
 
-    /// Adds a row; rows of one table follow one another.
+    /// Adds a row. The rows of one table must be consecutive.
     ///
     /// # Errors
-    /// The writer's.
+    /// If writing fails.
     pub fn row(&mut self, table: Table, key: &[u8], value: &[u8]) -> io::Result<()> {
         if self.table != Some(table) || self.bytes >= BLOCK_BYTES {
             self.flush_rows()?;
@@ -54,7 +55,7 @@ impl<W: Write> BackupWriter<W> {
     /// Ends the backup; returns how many rows it has.
     ///
     /// # Errors
-    /// The writer's.
+    /// If writing fails.
     pub fn finish(mut self) -> io::Result<u64> {
         self.flush_rows()?;
         let sha256 = self.digest.clone().finish().as_ref().to_vec();

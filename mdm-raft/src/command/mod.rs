@@ -1,7 +1,8 @@
-//! What the log orders ([`Command`]) and what applying it answers ([`Outcome`]), as `proto/command.proto` defines them.
+//! The entries of the Raft log ([`Command`]) and the results of applying them ([`Outcome`]), as defined in
+//! `proto/command.proto`.
 //!
-//! They are protobuf because they are persisted and read by later versions; what they mean is decided only in
-//! `state::apply`. Made by the API services (with a session) and by the leader itself (without).
+//! They are protobuf messages because they are persisted and read by later versions. Only `state::apply` defines their
+//! meaning. API services create commands with a client session, and the leader creates its own without one.
 
 mod references;
 pub mod releases;
@@ -16,26 +17,26 @@ pub use references::PROPERTIES_VERSION;
 
 /// The newest command version this binary applies.
 pub const COMMAND_VERSION: u32 = 9;
-/// From which version on volumes may have several layers.
+/// The command version that introduced volumes with several layers.
 pub const LAYERS_VERSION: u32 = 7;
-/// From which version on users can ask for snapshots, restores and shrinking.
+/// The command version that introduced user requests for snapshots, restores and shrinking.
 pub const SNAPSHOTS_VERSION: u32 = 8;
-/// From which version on a restored cluster adopts the catalogs of its servers.
+/// The command version that lets a restored cluster adopt its servers' catalogs.
 pub const CATALOG_VERSION: u32 = 9;
-/// From which version on schedules have calendars, and deleted volumes can return under their names.
+/// The command version that introduced calendar schedules and undeleting volumes.
 const CALENDAR_VERSION: u32 = 9;
-/// What binaries apply that do not say which version they know.
+/// The command version assumed for a binary that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
 impl Body {
-    /// Begins a leadership with a mark that no other has.
+    /// Creates the command that starts a leadership, with a random mark.
     pub fn begin_leadership() -> Self {
         let mark = rand::random_range(1..=u64::MAX);
         Self::BeginLeadership(proto::BeginLeadership { mark, since_last_command: true })
     }
 
-    /// From which version on it is there. No command is of a newer version than its body needs: members of an older build
-    /// stop at what they do not know.
+    /// Returns the oldest command version that supports this body. Commands carry that version, because an older member
+    /// halts on a version that it does not know.
     pub fn since(&self) -> u32 {
         match self {
             Self::ReportCatalog(_) => CATALOG_VERSION,
@@ -87,7 +88,7 @@ impl Body {
             | Self::FollowPolicy(_)
             | Self::RunTick(_) => LAYERS_VERSION,
             Self::ReportGroups(report) if !report.trees.is_empty() => SNAPSHOTS_VERSION,
-            // An older member would forget it, and later judge the first snapshot otherwise than the others.
+            // An older member would drop the flag, and later diverge from the others on the first snapshot.
             Self::RegisterComponent(register) if register.follows_layers => LAYERS_VERSION,
             _older => FIRST_VERSION,
         }
@@ -99,19 +100,19 @@ impl Body {
 pub struct Request {
     /// The session.
     pub client: ClientId,
-    /// The request in it.
+    /// The request's sequence number within the session.
     pub sequence: ClientSequence,
-    /// Every sequence below was answered.
+    /// The client has received the replies to all lower sequence numbers.
     pub low_water: ClientSequence,
 }
 
 impl Command {
-    /// A command of no session: idempotent, or guarded by a compare-and-set.
+    /// Creates a command without a session. It must be idempotent or guarded by a compare-and-set.
     pub fn internal(wall_time_ms: u64, body: Body) -> Self {
         Self { version: body.since(), wall_time_ms, body: Some(body), ..Self::default() }
     }
 
-    /// A command executed once however often it is sent.
+    /// Creates a command that is executed exactly once, however often it is sent.
     pub fn once(request: Request, wall_time_ms: u64, body: Body) -> Self {
         Self {
             version: body.since(),
@@ -125,7 +126,7 @@ impl Command {
 }
 
 impl Outcome {
-    /// What a command did.
+    /// Creates the outcome of the command applied at `revision`.
     pub fn of(revision: Revision, answer: Answer) -> Self {
         Self { revision: revision.get(), result: Some(answer) }
     }
@@ -145,63 +146,63 @@ impl fmt::Display for proto::Error {
     }
 }
 
-/// The secret is in the log, never in a message to a person (I7).
+/// Omits the secret, which belongs in the Raft log but never in diagnostics (I7).
 impl fmt::Debug for proto::BootstrapCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BootstrapCluster").field("key_id", &self.key_id).finish_non_exhaustive()
     }
 }
 
-/// See [`proto::BootstrapCluster`].
+/// Omits the secret (I7).
 impl fmt::Debug for proto::RotateSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RotateSecret { .. }")
     }
 }
 
-/// See [`proto::BootstrapCluster`].
+/// Omits the CA key and the password hash (I7).
 impl fmt::Debug for proto::Founding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Founding").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
-/// See [`proto::BootstrapCluster`].
+/// Omits the CA key (I7).
 impl fmt::Debug for proto::MakeAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MakeAuthority").field("generation", &self.generation).finish_non_exhaustive()
     }
 }
 
-/// See [`proto::BootstrapCluster`].
+/// Omits the CA key (I7).
 impl fmt::Debug for crate::pb::pflex::mdm::rows::v1::AuthorityKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("AuthorityKey { .. }")
     }
 }
 
-/// See [`proto::BootstrapCluster`].
+/// Omits the password hash (I7).
 impl fmt::Debug for proto::CreateUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CreateUser").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// See [`proto::BootstrapCluster`].
+/// Omits the password hash (I7).
 impl fmt::Debug for proto::ChangeUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChangeUser").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// See [`proto::BootstrapCluster`].
+/// Omits the password hash (I7).
 impl fmt::Debug for crate::pb::pflex::mdm::rows::v1::Password {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Password { .. }")
     }
 }
 
-/// See [`proto::BootstrapCluster`].
+/// Omits the secret (I7).
 impl fmt::Debug for crate::pb::pflex::mdm::rows::v1::Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret { .. }")

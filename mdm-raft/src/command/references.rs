@@ -1,7 +1,7 @@
 //! The fields of commands in which `id:N` may stand for a name.
 //!
-//! An older build would take it for a name that nothing has. So a command with such a field has the version
-//! [`PROPERTIES_VERSION`], and ids are resolved only in commands of that version or a later one.
+//! An older build would treat `id:N` as an unknown name. So a command that uses it has at least the version
+//! [`PROPERTIES_VERSION`], and ids are resolved only in such commands.
 
 use pflex_proto::{pb::EntityKind, reference};
 
@@ -10,7 +10,7 @@ use super::Body;
 /// The command version that brought ids in place of names, labels, access limits and mappings with conditions.
 pub const PROPERTIES_VERSION: u32 = 8;
 
-/// One list of fields for both kinds of borrow.
+/// Lists a command's reference fields, by shared or mutable borrow.
 macro_rules! references {
     ($body:expr, $($borrow:tt)+) => {{
         use EntityKind::{Domain, FaultSet, Pool, Schedule, Sdc, Volume};
@@ -54,12 +54,12 @@ macro_rules! references {
 }
 
 impl Body {
-    /// Whether it names an object by id.
+    /// Returns whether the command refers to any object by id.
     pub fn refers_by_id(&self) -> bool {
         references!(self, &).iter().any(|(_, name)| reference::id_of(name).is_some())
     }
 
-    /// The same command with each reference replaced by what `resolve` makes of it.
+    /// Returns the command with each reference replaced by the result of `resolve`.
     #[must_use]
     pub fn resolved(mut self, resolve: impl Fn(EntityKind, &str) -> String) -> Self {
         for (kind, name) in references!(&mut self, &mut) {

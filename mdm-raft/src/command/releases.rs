@@ -8,7 +8,8 @@ const EARLIER: [(&str, u32); 3] = [("0.1.0", 7), ("0.2.0", 8), ("0.3.0", 8)];
 /// all members must have the same rows.
 pub const LAST_UNRECORDED_VERSION: u32 = 7;
 
-/// The newest command version that an earlier release applies; none for this release, later ones and unknown names.
+/// Returns the newest command version that an earlier release applies, or `None` for this release, later ones and
+/// unknown names.
 pub fn command_version_of(release: &str) -> Option<u32> {
     EARLIER.iter().find(|(name, _)| *name == release).map(|(_, version)| *version)
 }

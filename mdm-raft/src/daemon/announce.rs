@@ -1,4 +1,4 @@
-//! An MDM is a component too: while it is a member it registers with the leader, whoever that is, and reports its health.
+//! Registers this MDM as a component with the current leader, and sends health reports while it is a Raft member.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,12 +20,12 @@ use uuid::Uuid;
 
 use crate::raft::{RaftGroup, SpaceLevel, Standing};
 
-/// Between two health reports.
+/// The interval between health reports.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// Before another try.
+/// The retry delay.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Who to announce, and to whom.
+/// This MDM's identity, and the MDMs to contact.
 pub(super) struct Announcement {
     pub(super) cluster: ClusterId,
     pub(super) name: String,
@@ -33,7 +33,8 @@ pub(super) struct Announcement {
     pub(super) members: Vec<Endpoint>,
 }
 
-/// Registers, then reports, until `shutdown`. Failures are only logged: an MDM works without being listed.
+/// Registers, then sends health reports until `shutdown`. Failures are only logged, because an MDM works without being
+/// registered.
 pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutdown: Shutdown) {
     let members: BTreeSet<Endpoint> = announcement.members.into_iter().collect();
     let client = MdmClient::new(announcement.name.clone(), members.into_iter().collect());
@@ -80,7 +81,8 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
             if let Err(error) = sent.await {
                 tracing::debug!(%error, "health report not delivered");
             }
-            // A shortage is reported each second: at once when it begins or ends, and soon to a new leader.
+            // Report a disk space shortage every second, so that the leader, also a new one, learns promptly of its
+            // start and end.
             for _ in 0..REPORT_EVERY.as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 if disk.is_some() || shortage(&group).await.is_some() {
@@ -125,7 +127,7 @@ async fn prefetch_names(group: &RaftGroup) {
     }
 }
 
-/// Waits until this is a member, and tells the client who the others are.
+/// Waits until this MDM is a Raft member, then gives `client` the current member list.
 async fn member(group: &RaftGroup, client: &MdmClient) {
     while group.standing() != Standing::Member {
         tokio::time::sleep(RETRY).await;

@@ -1,4 +1,4 @@
-//! A member that joined with a token asks the others to take it in, until they have. Nobody has to do it for it.
+//! An MDM that joined with a token requests its own addition to the Raft group, so that no operator has to.
 
 use std::time::Duration;
 
@@ -15,14 +15,15 @@ use pflex_proto::{
 use super::MdmConfig;
 use crate::raft::{RaftGroup, Standing};
 
-/// Each call takes the next step of the change.
+/// The timeout of one `AddNode` call; each call advances the change by one step.
 const ONE_STEP: Duration = Duration::from_secs(5);
-/// Before another try, when the others cannot yet.
+/// The retry delay after a transient error.
 const RETRY: Duration = Duration::from_secs(1);
-/// When the cluster does not want this one: it was removed, and only an administrator changes that.
+/// The retry delay after an authorization failure: this MDM was removed, and only an administrator can undo that.
 const UNWANTED: Duration = Duration::from_secs(60);
 
-/// Ends when this is a member, was one, or with `shutdown`. One that was removed does not come back by itself.
+/// Calls `AddNode` until this MDM is a voter or was removed, or until `shutdown`. A removed MDM never rejoins by
+/// itself.
 pub(super) async fn ask(config: MdmConfig, group: RaftGroup, shutdown: Shutdown) {
     if config.promised.is_none() {
         return;
@@ -36,8 +37,8 @@ pub(super) async fn ask(config: MdmConfig, group: RaftGroup, shutdown: Shutdown)
     };
     let work = async {
         while group.standing() != Standing::Removed {
-            // Known by its certificate also to a member on the same host, which would take it for its owner: one that was removed
-            // stays out.
+            // Present the certificate even to an MDM on the same host, which would otherwise treat the caller as the
+            // cluster owner and readmit a removed MDM.
             let step = identity::showing(client.read(Patience::within(ONE_STEP), |connection| {
                 let request = request.clone();
                 async move { ClusterClient::new(connection).add_node(request).await }

@@ -1,7 +1,7 @@
 //! The configuration as written, and as validated.
 //!
-//! A member is either one of the first, which all list one another and their stores, or it joins: then it makes its store
-//! itself at its first start and waits until `cluster add-node` or `replace-node` names it.
+//! An MDM is either an initial member, whose configuration lists all initial members and their stores, or it joins
+//! later. A joining MDM creates its store at its first start and waits for `cluster add-node` or `replace-node`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,84 +20,84 @@ use crate::{
     raft::{Links, MdmNode},
 };
 
-/// As it stands in the file.
+/// The MDM's configuration file, before validation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MdmConfigFile {
     /// The cluster, a uuid.
     pub cluster: ClusterId,
-    /// Which of the members this is.
+    /// This MDM's member id.
     pub id: MdmId,
-    /// Where its store is.
+    /// The directory of the store.
     pub data_dir: PathBuf,
-    /// Where the API listens, if not at the address its member entry tells others.
+    /// The API's listen address, if different from the advertised one.
     #[serde(default)]
     pub listen_api: Option<Endpoint>,
-    /// Where Raft listens, if not at the address its member entry tells others.
+    /// Raft's listen address, if different from the advertised one.
     #[serde(default)]
     pub listen_raft: Option<Endpoint>,
-    /// The first members of the cluster, this one among them; used until the cluster has its own list.
+    /// The initial members, including this MDM. Used until the cluster has its own member list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberFile>,
-    /// Instead of `members`: this member joins a cluster that runs.
+    /// Set instead of `members` to join a running cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<JoinFile>,
-    /// How much it takes at a time.
+    /// Concurrency limits.
     #[serde(default)]
     pub limits: Limits,
 }
 
-/// How a member that is added later is reached, and whom it joins.
+/// The addresses of a joining MDM and of the cluster that it joins.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinFile {
-    /// Where clients reach it.
+    /// The advertised client API address.
     pub api: Endpoint,
-    /// Where the other members reach it.
+    /// The advertised Raft address.
     pub raft: Endpoint,
-    /// The client API of members of that cluster.
+    /// The client API addresses of existing members.
     pub mdm: Vec<Endpoint>,
-    /// The store that it makes, if it came with a token: then the cluster expects that one, and the member asks to be taken in
-    /// instead of waiting for `cluster add-node`.
+    /// The uuid of the store to create, if the MDM joined with a token. The cluster then expects this store, and the
+    /// MDM adds itself instead of waiting for `cluster add-node`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreUuid>,
 }
 
-/// One of the first members.
+/// One of the initial members.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberFile {
-    /// Its id, from 1.
+    /// The member id, starting at 1.
     pub id: MdmId,
-    /// Where clients reach it.
+    /// The advertised client API address.
     pub api: Endpoint,
-    /// Where the other members reach it.
+    /// The advertised Raft address.
     pub raft: Endpoint,
-    /// Its store (S18), a uuid; made with the configuration, before the store.
+    /// The uuid of the member's store (S18), generated with the configuration before the store exists.
     pub store: StoreUuid,
 }
 
-/// A configuration that cannot work.
+/// Why a configuration is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// There is nobody.
+    /// Neither `members` nor `join` lists an MDM.
     #[error("`members` is empty; list the first members of the cluster, or those to join in a `join` section")]
     NoMembers,
-    /// A first member has nobody to join.
+    /// Both `members` and `join` are set.
     #[error("`members` and `join` exclude each other; a node that is added later has only `join`")]
     MembersAndJoin,
-    /// Ids must tell members apart.
+    /// A member id is 0 or duplicated.
     #[error("member id {0} is 0 or listed twice; ids are unique and begin at 1")]
     BadId(MdmId),
-    /// A store belongs to one member.
+    /// Two members have the same store uuid.
     #[error("store {0} is listed twice; each member has its own")]
     SharedStore(StoreUuid),
-    /// Who is this?
+    /// This MDM's id is not in `members`.
     #[error("`members` has no entry for this member, id {0}")]
     NotAMember(MdmId),
 }
 
-/// A configuration that can work.
+/// A validated MDM configuration.
 #[derive(Clone, Debug)]
 pub struct MdmConfig {
     pub(super) cluster: ClusterId,
@@ -106,11 +106,11 @@ pub struct MdmConfig {
     pub(super) listen_api: Endpoint,
     pub(super) listen_raft: Endpoint,
     pub(super) addresses: Addresses,
-    /// The store this member must have (S18); none for one that joins: it makes its own.
+    /// The store that this MDM must have (S18). `None` for a joining MDM, which creates its own.
     pub(super) store: Option<StoreUuid>,
-    /// The store that a member makes that joins with a token, and asks to be taken in.
+    /// The store uuid that the cluster expects from an MDM that joined with a token.
     pub(super) promised: Option<StoreUuid>,
-    /// The first members; none for a member that joins.
+    /// The initial members; empty for a joining MDM.
     pub(super) first: BTreeMap<MdmId, MdmNode>,
     pub(super) apis: Vec<Endpoint>,
     pub(super) limits: Limits,
@@ -162,18 +162,18 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
 }
 
 impl MdmConfig {
-    /// The cluster it is for.
+    /// Returns the cluster id.
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// With the seam for fault injection.
+    /// Sets the Raft link hooks, for fault injection.
     #[must_use]
     pub fn with_links(self, links: Links) -> Self {
         Self { links, ..self }
     }
 
-    /// The member whose start begins the cluster's life: one must, and it must always be the same.
+    /// Returns whether this MDM bootstraps the Raft group. Exactly one must: the initial member with the lowest id.
     pub(super) fn bootstraps(&self) -> bool {
         self.first.keys().next() == Some(&self.id)
     }
@@ -197,7 +197,7 @@ impl MdmConfig {
     }
 }
 
-/// What both kinds of member say of themselves.
+/// This MDM's own settings, from either `members` or `join`.
 struct Own {
     api: Endpoint,
     raft: Endpoint,

@@ -1,7 +1,7 @@
-//! Beginning a cluster that is secured from its first moment: one MDM, the cluster's own authority, and one administrator.
+//! Bootstraps a cluster that is secured from the start, with one MDM, a cluster CA and one administrator.
 //!
-//! All of it is in the first command of the log, which is made here, before any port of the process is open to others. So nobody
-//! finds the cluster open, and nothing that is secret is ever in a file beside the store.
+//! All of that is in the first command of the Raft log, which is written here before any port is open to other hosts.
+//! The cluster is therefore never open, and no secret is written to a file outside the store.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -21,29 +21,29 @@ use crate::{
     raft::{GroupConfig, ProposeError, RaftGroup},
 };
 
-/// What a cluster begins with, besides its first MDM.
+/// The initial credentials of a new cluster.
 pub struct Founding {
     /// The name of the first administrator.
     pub user: String,
-    /// What lets that one in.
+    /// The first administrator's password.
     pub password: String,
-    /// The public half of the MDM's key.
+    /// The MDM's public key.
     pub key: PublicKey,
 }
 
-/// Why a cluster did not begin.
+/// Why bootstrapping a cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundError {
-    /// The store cannot be made or opened.
+    /// The store cannot be created or opened.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
-    /// The password is none.
+    /// The password is not acceptable.
     #[error("{0}")]
     Password(String),
-    /// The authority cannot be made.
+    /// The CA cannot be created.
     #[error("cannot make the cluster's authority")]
     Authority(#[from] rcgen::Error),
-    /// The MDM does not lead itself.
+    /// The MDM did not become the leader.
     #[error("the MDM did not become the leader of its own cluster")]
     NoLeader,
     /// The first command was not applied.
@@ -54,10 +54,12 @@ pub enum FoundError {
     Refused(String),
 }
 
-/// Makes the store and writes the cluster's beginning to it. The MDM then starts as any other.
+/// Creates the store, writes the bootstrap command to it, and returns the MDM's certificates. The MDM then starts
+/// normally.
 ///
 /// # Errors
-/// See [`FoundError`]. A store that was made stays, and is of no use: it must be removed before another try.
+///
+/// See [`FoundError`]. A store that was already created is unusable and must be removed before a retry.
 pub async fn found(config: &MdmConfig, founding: Founding) -> Result<Certificates, FoundError> {
     let Founding { user, password, key } = founding;
     let password_hash =
@@ -65,7 +67,7 @@ pub async fn found(config: &MdmConfig, founding: Founding) -> Result<Certificate
     let signer = Signer::found(config.cluster, 1)?;
     init(config)?;
 
-    // Nobody else has anything to say to it yet.
+    // Listen on an ephemeral loopback port: there are no peers yet.
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let group = RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, nowhere));
     let group = group.await.map_err(DaemonError::from)?;
@@ -85,7 +87,7 @@ pub async fn found(config: &MdmConfig, founding: Founding) -> Result<Certificate
     own_certificates(config, &signer, &key)
 }
 
-/// What the MDM of `config` shows, signed by an authority that it has just made.
+/// Issues the certificate of the MDM in `config`, signed by a newly created CA.
 pub(super) fn own_certificates(
     config: &MdmConfig,
     signer: &Signer,

@@ -1,7 +1,7 @@
-//! The first start of a member that joins: an empty store of its own, if the id is free.
+//! The first start of a joining MDM: creates an empty store if the id is free.
 //!
-//! The store's uuid is random, whoever made it up, so a directory that was lost and made anew is another store and gets no vote under the old
-//! id (S18), whoever is asked here. Asking first only spares the operator the search for why.
+//! The store's uuid is random, so a directory that was lost and recreated is a different store and cannot vote under
+//! the old id (S18). Safety does not depend on the check here, which only gives the operator a clear error.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use uuid::Uuid;
 use super::{DaemonError, MdmConfig};
 use crate::raft::{RaftGroup, StoreIdentity};
 
-/// For one member to say who the members are.
+/// The timeout for querying one MDM's member list.
 const ASK: Duration = Duration::from_secs(1);
 
-/// Makes the store, unless a member of the cluster knows the id as another store's.
+/// Creates the store, unless the cluster already has a member with this id.
 pub(super) async fn make_store(config: &MdmConfig) -> Result<(), DaemonError> {
     let asked = futures::future::join_all(config.apis.iter().map(|member| is_member(member, config.id.get()))).await;
     if asked.into_iter().any(|is| is == Some(true)) {
@@ -33,8 +33,8 @@ pub(super) async fn make_store(config: &MdmConfig) -> Result<(), DaemonError> {
     Ok(())
 }
 
-/// Whether the cluster has a member of that id; none unless it is the leader that is asked: a member that was removed
-/// still thinks that it is one.
+/// Returns whether the cluster has a member with this id, or `None` if `peer` cannot answer linearizably. A stale read
+/// would not do: a removed MDM still lists itself.
 async fn is_member(peer: &Endpoint, id: u64) -> Option<bool> {
     let mut client = ClusterClient::new(peer.channel_to(Expected::part(Part::Mdm)));
     let asked = client.status(ClusterStatusRequest { stale: false });

@@ -1,7 +1,7 @@
-//! One MDM process: its configuration, its start, its clean end.
+//! The MDM process: configuration, startup and graceful shutdown.
 //!
-//! Start order: store, Raft (own runtime), map feed, API port, upkeep. End: leadership goes over while the API still
-//! answers, then streams end, then the API, then Raft and the stores.
+//! Startup order: store, Raft (on its own runtime), map feed, API port, reconciler. Shutdown order: transfer leadership
+//! while the API still answers, end the streams, stop the API, then stop Raft and the stores.
 
 mod announce;
 mod asks;

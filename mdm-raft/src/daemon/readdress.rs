@@ -1,5 +1,5 @@
-//! `pflex cluster readdress`: new addresses of members, in the store of an MDM that does not run (`raft::stopped`). And the
-//! look at the start of one that does, whether its own address is the one that the others know.
+//! `pflex cluster readdress`: rewrites member addresses in the store of a stopped MDM (`raft::stopped`). Also checks at
+//! startup that an MDM's configured address matches the one in the Raft membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,65 +9,66 @@ use pflex_proto::ids::MdmId;
 use super::MdmConfig;
 use crate::raft::{MdmNode, RaftGroup, StoppedStore, StoreError};
 
-/// Where a member is found from now on, as somebody typed it.
+/// A member's new address, as given by the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewAddress {
     /// The member.
     pub id: MdmId,
     /// Its client API.
     pub api: Endpoint,
-    /// Its Raft port; by default the port that it had, on the host of `api`.
+    /// The Raft address. Defaults to the previous port on the host of `api`.
     pub raft: Option<Endpoint>,
 }
 
-/// A member before and after.
+/// A member's addresses before and after the change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Readdressed {
     /// The member.
     pub id: MdmId,
-    /// As it was.
+    /// The old addresses.
     pub before: MdmNode,
-    /// As it is now.
+    /// The new addresses.
     pub after: MdmNode,
 }
 
 /// Why no address was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReaddressError {
-    /// Nobody to give an address to.
+    /// The store has no Raft members.
     #[error("this MDM knows of no members; it never belonged to a cluster that has begun")]
     NoMembers,
-    /// A member is known by its number.
+    /// The id is not a member's.
     #[error("mdm {id} is not a member; the members are {members}")]
     NotAMember {
-        /// As typed.
+        /// The id that was given.
         id: MdmId,
-        /// Who is.
+        /// The ids of the actual members.
         members: String,
     },
-    /// Nobody is found there.
+    /// The address is a wildcard, to which peers cannot connect.
     #[error(
         "mdm {id} cannot be found at {address}: that is where one listens; give an address that the other hosts reach"
     )]
     Wildcard {
         /// The member.
         id: MdmId,
-        /// As typed.
+        /// The address that was given.
         address: String,
     },
-    /// Two cannot listen at one address.
+    /// Two ports would have the same address.
     #[error("{0} would be the address of two ports; each port of each member has its own")]
     Shared(String),
-    /// The store.
+    /// The store cannot be opened, read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Gives members new addresses: those of `given`, or if there are none, those that the configuration has. With `dry_run` only
-/// tells what would change. Returns all members.
+/// Sets the members' addresses to `given`, or to those in the configuration if `given` is empty. With `dry_run` nothing
+/// is written. Returns the old and new addresses of all members.
 ///
 /// # Errors
-/// See [`ReaddressError`]; then nothing was changed, unless the store could not be written.
+///
+/// See [`ReaddressError`]. Nothing was changed, unless writing the store failed.
 pub fn readdress(config: &MdmConfig, given: &[NewAddress], dry_run: bool) -> Result<Vec<Readdressed>, ReaddressError> {
     let mut store = StoppedStore::open(&config.dir, config.cluster, config.id)?;
     let before = store.members()?;
@@ -88,7 +89,7 @@ pub fn readdress(config: &MdmConfig, given: &[NewAddress], dry_run: bool) -> Res
     Ok(both.map(|((id, before), after)| Readdressed { id, before, after }).collect())
 }
 
-/// The first members as they are listed, if they still have the store of then, and this one.
+/// Applies the configured addresses of this MDM, and of each initial member that still has its original store.
 fn configured(config: &MdmConfig, members: &mut BTreeMap<MdmId, MdmNode>) {
     for (id, node) in members {
         match config.first.get(id) {
@@ -115,7 +116,7 @@ fn typed(given: &[NewAddress], members: &mut BTreeMap<MdmId, MdmNode>) -> Result
     Ok(())
 }
 
-/// What is changed must be an address that others can use, and nobody else's.
+/// Checks that no changed address is a wildcard and that all addresses are unique.
 fn check(before: &BTreeMap<MdmId, MdmNode>, after: &BTreeMap<MdmId, MdmNode>) -> Result<(), ReaddressError> {
     let mut taken = BTreeSet::new();
     for (id, node) in after {
@@ -132,11 +133,12 @@ fn check(before: &BTreeMap<MdmId, MdmNode>, after: &BTreeMap<MdmId, MdmNode>) ->
     Ok(())
 }
 
-/// Says so when the members know this one by another address than its configuration has: then none of them finds it.
+/// Warns if this MDM's address in the Raft membership differs from its configuration, which makes it unreachable for
+/// its peers.
 pub(super) async fn compare(config: &MdmConfig, group: &RaftGroup) {
     let Some(known) = group.member(config.id).await else { return };
     let own = &config.addresses;
-    // Members of one host may know each other by a wildcard, which is that host.
+    // Members on one host may be recorded under a wildcard address, which means that host.
     let leads_to =
         |known: &str, own: &str| known.parse::<Endpoint>().is_ok_and(|known| known.on_this_host().to_string() == own);
     if leads_to(&known.api_address, &own.api) && leads_to(&known.raft_address, &own.raft) {

@@ -1,7 +1,7 @@
-//! A new authority for a restored cluster, and a certificate for its one MDM.
+//! Creates a new CA for a restored cluster, and a certificate for its single MDM.
 //!
-//! A backup has the certificates of the authorities but not their keys. If the MDM's own certificate was lost with its directory,
-//! the MDM could not start, and so nobody could ask it for another. As in [`super::found`], no port is open to others meanwhile.
+//! A backup has the CA certificates but not their keys. An MDM that lost its own certificate with its directory could
+//! not start, and so could not issue a new one. As in [`super::found`], no port is open to other hosts meanwhile.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -15,7 +15,8 @@ use crate::{
     raft::{GroupConfig, RaftGroup},
 };
 
-/// For a store that [`super::restore`] has just made. Returns none if the cluster never had an authority of its own.
+/// Creates a new CA in a store just made by [`super::restore`], and returns the MDM's certificates. Returns `None` if
+/// the cluster never had its own CA.
 ///
 /// # Errors
 /// See [`FoundError`].
@@ -44,7 +45,7 @@ async fn make_authority(
             return Err(FoundError::Refused(error.to_string()));
         }
     }
-    // Servers and clients still show certificates of the older ones.
+    // Keep trusting the older CAs, whose certificates servers and clients still present.
     let (_, authorities) = group.read_stale(|state| state.authorities().map(|one| one.certificate.as_str()).collect());
     Ok(Some(Certificates { authorities, ..own_certificates(config, &signer, key)? }))
 }

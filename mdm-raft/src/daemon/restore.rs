@@ -1,7 +1,7 @@
-//! `pflex cluster restore`: a backup, or an empty state, becomes the store of one MDM, which then is a cluster of its own, to be grown with
-//! `add-node` (rule S19).
+//! `pflex cluster restore`: creates one MDM's store from a backup or from an empty state. That MDM forms a
+//! single-member cluster, to be grown with `add-node` (rule S19).
 //!
-//! One member only: two stores made of two backups would be one group with two pasts.
+//! Only one member is restored, because stores from two backups would give one Raft group two histories.
 
 use std::{
     fs::File,
@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// Why nothing was restored; nothing was changed.
+/// Why a restore failed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The file cannot be opened.
@@ -34,10 +34,10 @@ pub enum RestoreError {
     Open {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: std::io::Error,
     },
-    /// The file is not whole.
+    /// The file is not a complete, readable backup.
     #[error("backup {}: {source}", path.display())]
     Backup {
         /// The file.
@@ -45,7 +45,7 @@ pub enum RestoreError {
         /// What is wrong, and where.
         source: BackupError,
     },
-    /// It is whole and yet no state.
+    /// The file is intact, but its rows are not a valid state.
     #[error("backup {}: {source}", path.display())]
     State {
         /// The file.
@@ -53,31 +53,31 @@ pub enum RestoreError {
         /// What is wrong.
         source: StateError,
     },
-    /// The empty state that the servers are to fill cannot be made.
+    /// The empty state for a restore from the servers cannot be created.
     #[error("cannot make an empty state: {0}")]
     Empty(#[source] StateError),
-    /// The configuration is another cluster's.
+    /// The backup and the configuration belong to different clusters.
     #[error("backup {} is of cluster {found}, the configuration of {expected}; set `cluster` to the backup's", path.display())]
     OtherCluster {
         /// The file.
         path: PathBuf,
         /// The file's cluster.
         found: ClusterId,
-        /// The configuration's.
+        /// The configured cluster.
         expected: ClusterId,
     },
-    /// The CA certificate is another cluster's.
+    /// The CA certificate belongs to another cluster.
     #[error("the CA certificate is of cluster {found}, the configuration of {expected}")]
     OtherAuthority {
         /// The certificate's cluster.
         found: ClusterId,
-        /// The configuration's.
+        /// The configured cluster.
         expected: ClusterId,
     },
-    /// No secret could be made.
+    /// The system random number generator failed.
     #[error("the system gives no randomness for a new cluster secret")]
     Randomness,
-    /// The store.
+    /// The store cannot be created.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -95,10 +95,11 @@ pub struct Restored {
     pub store: StoreUuid,
 }
 
-/// Makes the member's store from a backup. The whole file is checked first.
+/// Creates the MDM's store from a backup, after verifying the whole file.
 ///
 /// # Errors
-/// See [`RestoreError`]; then there is no store that would start.
+///
+/// See [`RestoreError`]. No startable store is left behind.
 pub fn restore(config: &MdmConfig, path: &Path) -> Result<Restored, RestoreError> {
     let (restored, revision) = state_of_backup(config, path)?;
     make_store(config, &restored, revision)
@@ -135,12 +136,13 @@ fn state_of_backup(config: &MdmConfig, path: &Path) -> Result<(RestoredState, Re
     Ok((restored, Revision(head.revision)))
 }
 
-/// Makes the member's store without a backup; the servers fill it when they connect.
+/// Creates the MDM's store without a backup; the servers fill it from their catalogs when they connect.
 ///
-/// `certificates` are those of the CAs that the servers trust, as PEM, or none if the cluster has no TLS.
+/// `certificates` are the PEM certificates of the CAs that the servers trust, or `None` if the cluster has no TLS.
 ///
 /// # Errors
-/// See [`RestoreError`]; then there is no store that would start.
+///
+/// See [`RestoreError`]. No startable store is left behind.
 pub fn restore_from_servers(config: &MdmConfig, certificates: Option<&str>) -> Result<Restored, RestoreError> {
     make_store(config, &empty_state(config, certificates)?, Revision(0))
 }
@@ -159,7 +161,7 @@ fn empty_state(config: &MdmConfig, certificates: Option<&str>) -> Result<Restore
     if let Some((found, _)) = own.keys().find(|(cluster, _)| *cluster != config.cluster) {
         return Err(RestoreError::OtherAuthority { found: *found, expected: config.cluster });
     }
-    // One generation stays free for the CA that the restored cluster makes.
+    // Leave one slot free for the CA that the restored cluster creates.
     let authorities = own.into_iter().rev().take(MAX_AUTHORITIES - 1).map(|((_, generation), certificate)| Authority {
         generation: Generation(generation),
         certificate,

@@ -1,4 +1,4 @@
-//! Making a store, and running a member on it from start to clean end.
+//! Creates an MDM's store, and runs the MDM from startup to graceful shutdown.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -26,19 +26,19 @@ use crate::{
     upkeep,
 };
 
-/// What requests under way get at the end.
+/// The grace period for requests in flight at shutdown.
 const DRAIN: Duration = Duration::from_secs(1);
 /// HTTP/2 pings find a client that vanished without a FIN, and end its streams.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Streams of one client connection: a process has a handful.
+/// The maximum number of streams per client connection; a process normally uses a handful.
 const MAX_STREAMS: u32 = 1_024;
-/// An election takes up to 1.5 s. A member that has heard of no majority for longer is of no use to who asks.
+/// The health check fails after this long without contact to a quorum. An election takes up to 1.5 s.
 const QUORUM_HEARD: Duration = Duration::from_secs(3);
-/// A dozen short headers.
+/// The header size limit; a request has about a dozen short headers.
 const MAX_HEADER_BYTES: u32 = 16 << 10;
 
-/// Why a member does not run.
+/// Why an MDM failed to start or to keep running.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     /// The store cannot be made.
@@ -52,12 +52,12 @@ pub enum DaemonError {
     OtherStore {
         /// The directory.
         dir: String,
-        /// What is there.
+        /// The uuid of the store on disk.
         found: pflex_proto::ids::StoreUuid,
-        /// What should be.
+        /// The uuid in the configuration.
         expected: pflex_proto::ids::StoreUuid,
     },
-    /// A member that joins has no store, and its id is a member's already.
+    /// A joining MDM has no store, but its id already belongs to a member.
     #[error(
         "mdm {id} is a member with another store, and {dir} has none; a node that lost its store comes back only under a new id: `pflex cluster replace-node {id} NEW`"
     )]
@@ -67,13 +67,13 @@ pub enum DaemonError {
         /// The directory.
         dir: String,
     },
-    /// The API port.
+    /// The API port cannot be opened.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The first members were refused.
+    /// Raft rejected the initial membership.
     #[error("cannot begin the cluster")]
     Bootstrap(#[from] MembershipError),
-    /// The API's own description does not parse; a bug.
+    /// The gRPC reflection descriptors do not parse, which is a bug.
     #[error("cannot describe the API")]
     Reflection(#[from] tonic_reflection::server::Error),
     /// The API port failed while it ran.
@@ -81,24 +81,25 @@ pub enum DaemonError {
     Serve(#[from] tonic::transport::Error),
 }
 
-/// Makes the member's empty store; once in its life, before the first [`run`].
+/// Creates an initial member's empty store. Call it once, before the first [`run`]. Does nothing for a joining MDM,
+/// which creates its store at its first start.
 ///
 /// # Errors
-/// When there is a store already, or the directory cannot be written.
 ///
-/// A member that joins makes its store itself at its first start.
+/// If a store already exists, or the directory cannot be written.
 pub fn init(config: &MdmConfig) -> Result<(), DaemonError> {
     let Some(store) = config.store else { return Ok(()) };
     let identity = StoreIdentity { cluster: config.cluster, node: config.id, store };
     Ok(RaftGroup::create_store(&config.dir, identity)?)
 }
 
-/// Runs the member until `shutdown`, then ends it cleanly.
+/// Runs the MDM until `shutdown`, then stops it gracefully.
+///
+/// The future is boxed so that it is compiled once, in this crate, and not again in each caller's.
 ///
 /// # Errors
-/// When it cannot start, or its API port fails.
 ///
-/// Boxed, so that the whole process is compiled with its own crate and not again with whoever runs it.
+/// If the MDM cannot start, or its API port fails.
 pub fn run(config: MdmConfig, shutdown: Shutdown) -> BoxFuture<'static, Result<(), DaemonError>> {
     Box::pin(run_member(config, shutdown))
 }
@@ -142,7 +143,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     begin(config, group).await?;
     readdress::compare(config, group).await;
 
-    // Ends after leadership is handed over, so that clients are served without a gap.
+    // Cancelled only after the leadership transfer, so that clients are served without a gap.
     let serving = Shutdown::new();
     let feed = MapFeed::start(group.clone(), serving.clone());
     let liveness = Liveness::default();
@@ -172,7 +173,8 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_concurrent_streams(MAX_STREAMS)
-        // A member that was frozen finds what its clients gave up meanwhile; h2 takes more than 20 such for an attack.
+        // After a pause, an MDM finds many streams that clients have already reset; by default h2 treats more than 20
+        // as an attack.
         .http2_max_pending_accept_reset_streams(Some(MAX_STREAMS as usize))
         .http2_max_header_list_size(MAX_HEADER_BYTES)
         .layer(ServerLayer::default())
@@ -186,7 +188,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     }
     group.hand_over().await;
     serving.cancel();
-    // Requests under way get a moment; a client that holds its connection open does not hold this process.
+    // Wait only briefly for requests in flight, so that an open client connection cannot block shutdown.
     match tokio::time::timeout(DRAIN, &mut server).await {
         Ok(ended) => ended.map_or(Ok(()), |served| Ok(served?)),
         Err(_) => {
@@ -196,7 +198,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     }
 }
 
-/// What `GET /health` says: whether this member belongs to a working majority.
+/// Answers `GET /health`: healthy if this MDM is a member and in contact with a quorum.
 fn health(group: &RaftGroup) -> Health {
     let (standing, silence, failed) = (group.standing(), group.silence(), group.status().failed);
     let quorum = match &failed {
@@ -210,7 +212,7 @@ fn health(group: &RaftGroup) -> Health {
     )
 }
 
-/// The first member begins the cluster's life, if nobody did.
+/// Bootstraps the Raft group if this MDM is responsible for that and it has not happened yet.
 async fn begin(config: &MdmConfig, group: &RaftGroup) -> Result<(), DaemonError> {
     if !config.bootstraps() || group.is_bootstrapped().await? {
         return Ok(());
@@ -218,7 +220,7 @@ async fn begin(config: &MdmConfig, group: &RaftGroup) -> Result<(), DaemonError>
     tracing::info!(cluster = %config.cluster, members = config.first.len(), "beginning a new cluster");
     match group.bootstrap(config.first.clone()).await {
         Ok(()) => Ok(()),
-        // Begun while this looked: another start of the same member, say.
+        // Bootstrapped since the check above, for example by another start of the same member.
         Err(MembershipError::Refused { .. }) if group.is_bootstrapped().await? => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -233,7 +235,7 @@ fn announcement(config: &MdmConfig) -> Announcement {
     }
 }
 
-/// The first address of a name that this host has, as the API's listener chooses it.
+/// Resolves an endpoint to its first address that this host can bind, as the API listener does.
 async fn resolve(endpoint: &Endpoint) -> Result<SocketAddr, ListenError> {
     let any_port = tokio::net::TcpListener::bind(format!("{}:0", endpoint.host())).await;
     let failed = |source| ListenError::Failed { plane: "Raft", endpoint: endpoint.clone(), source };

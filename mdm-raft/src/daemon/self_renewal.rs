@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{api::Api, authority::PublicKey, raft::Standing};
 
-/// How soon a corrected clock is noticed.
+/// The interval between validity checks, which bounds how soon a corrected clock is noticed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ enum SelfRenewalError {
     Tls(#[from] TlsError),
 }
 
-/// Runs until `shutdown`.
+/// Renews this MDM's certificate whenever it is invalid, until `shutdown`.
 pub(super) async fn run(config: MdmConfig, api: Api, shutdown: Shutdown) {
     let mut logged = None;
     loop {
@@ -78,7 +78,7 @@ fn renew_if_needed(config: &MdmConfig, api: &Api, dir: &Path) -> Result<(), Self
     Ok(())
 }
 
-/// Only extends the file: a stale state must not bring back a CA that was dropped.
+/// Adds newer CAs to the trust file. It only appends, so that a stale state cannot bring back a dropped CA.
 fn add_newer_authorities(dir: &Path, trusted: &str) -> Result<(), DurableError> {
     let path = dir.join(AUTHORITY);
     let present = durable::read_if_exists(&path)?.unwrap_or_default();
