@@ -1,7 +1,7 @@
-//! What an MDM measures, as the world outside sees it: how its Raft log does and, from the leader alone, how the cluster does.
-//! All of it is looked up when somebody exports or scrapes; nothing is counted for it.
+//! The MDM's exported metrics: the state of its Raft log and, on the leader, of the cluster. Apart from the token
+//! counters, values are read at export or scrape time.
 //!
-//! Only the leader speaks of the cluster, so that sums over all members are true.
+//! Only the leader exports cluster metrics, so that sums over all MDMs are correct.
 
 use pflex_common::telemetry::metrics::{Observer, Readings, observe};
 use pflex_proto::pb::{ClusterStatus, ComponentKind};
@@ -82,7 +82,7 @@ pflex_common::instruments! {
     TOKENS_REFUSED: Counter = "pflex.mdm.token.refused", "{token}", ["pflex.token.scope"];
 }
 
-/// The states of a component, in the words of the registry and in those of a label. All are told, so that none goes unseen.
+/// Each component status and its metric label. All are exported, even with a count of zero.
 const STATES: [(&str, &str); 4] =
     [("ACTIVE", "active"), ("STALE", "stale"), ("DOWN", "down"), ("NEVER-SEEN", "never_seen")];
 const KINDS: [(ComponentKind, &str); 4] = [
@@ -92,9 +92,9 @@ const KINDS: [(ComponentKind, &str); 4] = [
     (ComponentKind::Mgmt, "mgmt"),
 ];
 
-/// Publishes what a member knows, for as long as the observer is kept.
+/// Exports this MDM's metrics until the returned observer is dropped.
 pub(crate) fn publish(api: Api) -> Observer {
-    // Nothing issued is known, too.
+    // Export the token counters from the start, at zero.
     ["volume", "operation"].into_iter().for_each(|scope| tokens(scope, 0, 0));
     observe(move |readings| {
         let leads = api.group().leads().is_some();
@@ -111,7 +111,7 @@ pub(crate) fn publish(api: Api) -> Observer {
     })
 }
 
-/// So many tokens of a scope were asked for and signed, or refused.
+/// Adds to the counters of issued and refused tokens of `scope`.
 pub(crate) fn tokens(scope: &'static str, issued: usize, refused: usize) {
     TOKENS_ISSUED.shared([&scope]).add(issued as u64);
     TOKENS_REFUSED.shared([&scope]).add(refused as u64);
@@ -146,7 +146,7 @@ fn raft(readings: &mut Readings<'_>, group: &RaftGroup, leads: bool) {
     }
 }
 
-/// What the status of the cluster sums up.
+/// Exports the metrics derived from the cluster status.
 fn cluster(readings: &mut Readings<'_>, status: &ClusterStatus) {
     let level = match status.health.as_str() {
         "ok" => 0.0,
@@ -165,7 +165,7 @@ fn cluster(readings: &mut Readings<'_>, status: &ClusterStatus) {
     readings.put(&JOBS_LEFT, [], whole(status.rebuild_groups_left));
 }
 
-/// What is counted from the rows of the state, some of it by pool.
+/// Exports the device, volume and per-pool metrics from the replicated state.
 fn rows(readings: &mut Readings<'_>, state: &State, facts: &DeviceFacts) {
     let [mut well, mut slow, mut out] = [0_i64; 3];
     for device in state.all_devices() {

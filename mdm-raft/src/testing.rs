@@ -14,13 +14,13 @@ impl Seeds {
         }
     }
 
-    /// For a test that also asserts that something happened in its runs. Half of the seeds are always the same and have to
-    /// satisfy that assertion by themselves, so that chance cannot fail it.
+    /// Returns seeds for a test that also asserts that some event occurred in its runs. Half of them are fixed and must
+    /// satisfy that assertion alone, so that it cannot fail by chance.
     pub(crate) fn half_fixed(count: u64) -> Self {
         Self::new(count - count / 2).and(&Vec::from_iter(0..count / 2))
     }
 
-    /// Besides these, which once failed.
+    /// Adds seeds that once failed, unless `PFLEX_TEST_SEED` is set.
     pub(crate) fn and(mut self, once_failed: &[u64]) -> Self {
         if std::env::var("PFLEX_TEST_SEED").is_err() {
             self.0.extend_from_slice(once_failed);
@@ -34,7 +34,7 @@ impl Iterator for Seeds {
 
     fn next(&mut self) -> Option<u64> {
         let seed = self.0.pop()?;
-        // The harness shows this only when the test fails: the last one printed is the one that did.
+        // The harness shows this output only on failure; the last seed printed is the failing one.
         println!("PFLEX_TEST_SEED={seed}");
         Some(seed)
     }
