@@ -1,4 +1,4 @@
-//! The tracker behind its lock, as streams, the worker and revocations use it.
+//! The shared, locked handle to the heartbeat tracker, used by heartbeat streams, the reconciler and token revocation.
 
 use std::{
     collections::BTreeMap,
@@ -25,11 +25,11 @@ use crate::state::{
     model::{DeviceFaults, Settings},
 };
 
-/// One liveness stream, told apart from an earlier one of the same SDS.
+/// Identifies one heartbeat stream, to distinguish it from earlier streams of the same SDS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StreamId(pub(super) u64);
 
-/// What the leader knows of who is alive. Clones share it.
+/// The leader's heartbeat and failure detection state. Clones share it.
 #[derive(Clone)]
 pub struct Liveness(Arc<Inner>);
 
@@ -38,7 +38,7 @@ struct Inner {
     /// The last usage count of each device. Not cleared by a reset, which may come after a server has sent its count.
     counts: Mutex<BTreeMap<DeviceId, Arc<DeviceCensus>>>,
     next_stream: AtomicU64,
-    /// Changes with every beat: somebody may have confirmed a revision.
+    /// Incremented on every heartbeat, which may confirm a map revision.
     beats: watch::Sender<u64>,
 }
 
@@ -81,29 +81,30 @@ impl Liveness {
         self.tracker().left(Instant::now(), sds, process);
     }
 
-    /// The newest revision that this process of the SDS has said is in force there.
+    /// Returns the newest map revision that this SDS process has reported as applied.
     pub(crate) fn applied(&self, sds: SdsId, process: ProcessId) -> Option<Revision> {
         self.tracker().applied(sds, process)
     }
 
-    /// The live SDSs that have not said yet that they verify tokens with this generation of the secret.
+    /// Returns the names of the live SDSs that have not yet confirmed that they verify tokens with secret generation
+    /// `key`.
     pub(crate) fn without_key(&self, state: &State, key: KeyId) -> Vec<String> {
         let tracker = self.tracker();
         let lacks = |sds, process| tracker.newest_key(sds, process).is_none_or(|newest| newest < key);
         state.live_sds().filter(|(sds, process)| lacks(sds.id, *process)).map(|(sds, _)| sds.name.clone()).collect()
     }
 
-    /// How long nobody has heard an SDS; none of one that was not heard in this leadership.
+    /// Returns the time since the SDS's last heartbeat, or `None` if it has sent none in this leader term.
     pub(crate) fn silence(&self, sds: SdsId) -> Option<Duration> {
         self.tracker().silence(Instant::now(), sds)
     }
 
-    /// Whether a registered process of an SDS lives.
+    /// Returns whether a registered SDS process is alive, dead or not yet known.
     pub(crate) fn lives(&self, settings: &Settings, sds: SdsId, process: ProcessId) -> Lives {
         self.tracker().lives(Instant::now(), sds, process, Thresholds::of(settings).silence)
     }
 
-    /// How fast devices fill the copies of which they are primary; only what the last beats said.
+    /// Returns each device's resync progress as primary, from the latest heartbeats.
     pub(crate) fn resync(&self) -> BTreeMap<DeviceId, Resync> {
         self.tracker().resync(Instant::now())
     }
@@ -139,12 +140,12 @@ impl Liveness {
         self.tracker().disks()
     }
 
-    /// What devices say of their disks and of the scrub; only what the last beats said.
+    /// Returns each device's disk fault counters and scrub progress, from the latest heartbeats.
     pub(crate) fn faults(&self) -> BTreeMap<DeviceId, (DeviceFaults, HeardScrub)> {
         self.tracker().faults(Instant::now())
     }
 
-    /// Changes with every beat.
+    /// Returns a receiver that is notified of every heartbeat.
     pub(crate) fn beats(&self) -> watch::Receiver<u64> {
         self.0.beats.subscribe()
     }

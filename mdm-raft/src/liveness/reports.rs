@@ -1,7 +1,7 @@
-//! The health heartbeat, each 10 s and of clients more often: soft state in the leader. Only changes between ACTIVE, STALE and DOWN
-//! are logged, and samples.
+//! Health reports, sent every 10 s and by clients more often. They are soft state on the leader: only transitions
+//! between ACTIVE, STALE and DOWN, and periodic samples, go into the Raft log.
 //!
-//! `Board` is pure, time comes in; `Reports` is the board behind its lock.
+//! `Board` is pure and takes the time as an argument; `Reports` wraps it in a lock.
 
 use std::{
     collections::BTreeMap,
@@ -14,19 +14,19 @@ use pflex_proto::ids::{ProcessId, SdcId};
 use super::{Condition, Stall, clocks::ClockSamples};
 use crate::state::model::{Component, Kind, Status, Unreached};
 
-/// Metrics kept of one report; components send a dozen.
+/// The maximum number of metrics kept per report; components send about a dozen.
 pub(crate) const MAX_METRICS: usize = 256;
 
-/// How a component is by its reports.
+/// A component's status according to its health reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Verdict {
     pub(crate) component: Component,
     pub(crate) status: Status,
-    /// In this leadership: of the others only their silence is known.
+    /// Whether the component has reported in this leader term. If not, only its silence is known.
     pub(crate) heard: bool,
 }
 
-/// How a component reported since the last sample.
+/// A component's reporting statistics since the last sample.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Sampled {
     pub(crate) component: Component,
@@ -35,18 +35,18 @@ pub(crate) struct Sampled {
     pub(crate) silent: Duration,
 }
 
-/// After which silence a component is what.
+/// The timeouts after which a silent component becomes STALE and DOWN.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience {
     pub(crate) stale: Duration,
     pub(crate) down: Duration,
-    /// As long as a storage server may be silent: for those who report as often.
+    /// The SDS heartbeat timeout; the lower bound of the STALE timeout for components that report frequently.
     pub(crate) silence: Duration,
 }
 
 impl Patience {
     fn status_after(self, silence: Duration, next: Option<Duration>) -> Status {
-        // One that is late may be busy; three that are missing are silence.
+        // One late report may just mean load, so wait for three missed ones.
         let stale = next.map_or(self.stale, |next| (next * 3).max(self.silence).min(self.stale));
         if silence >= self.down {
             Status::Down
@@ -58,7 +58,7 @@ impl Patience {
     }
 }
 
-/// The last reports, and what the leader found stuck. Clones share them.
+/// The latest health reports and stall findings. Clones share them.
 #[derive(Clone, Default)]
 pub struct Reports {
     board: Arc<Mutex<Board>>,
@@ -69,18 +69,18 @@ pub struct Reports {
 struct Board(BTreeMap<Component, Report>);
 
 struct Report {
-    /// Whose it is, as registered; none until the first look.
+    /// The component's registered process; `None` until the first poll.
     process: Option<ProcessId>,
     at: Instant,
-    /// So soon the next one was promised.
+    /// The announced interval until the next report.
     next: Option<Duration>,
     heard: bool,
     metrics: BTreeMap<String, f64>,
     clock: ClockSamples,
-    /// The servers that a client does not reach; none before its first report.
+    /// The servers that a client cannot reach; `None` before its first report.
     unreached: Option<Vec<Unreached>>,
     condition: Condition,
-    /// Since the last sample.
+    /// The number of reports since the last sample.
     reports: u32,
     longest_gap: Duration,
 }
@@ -124,7 +124,7 @@ impl Board {
         self.0.retain(|component, _| known.contains_key(component));
         let verdict = |(component, process): (Component, ProcessId)| {
             let report = self.0.entry(component).or_insert_with(|| Report::new(now));
-            // A new process: its registration was a sign of life, and its first report is on its way.
+            // A new process registered, which counts as a sign of life until its first report arrives.
             if report.process.is_some_and(|before| before != process) {
                 (report.at, report.heard, report.condition) = (now, true, Condition::default());
             }
@@ -144,7 +144,7 @@ impl Board {
         self.0.iter_mut().map(sampled).collect()
     }
 
-    /// A new leadership: everybody counts from now, and nobody was heard.
+    /// Starts a new leader term: restarts all timers and marks every component as not yet heard from.
     fn reset(&mut self, now: Instant) {
         for report in self.0.values_mut() {
             *report = Report { metrics: std::mem::take(&mut report.metrics), ..Report::new(now) };
@@ -153,21 +153,21 @@ impl Board {
 }
 
 impl Reports {
-    /// A report said that it was `theirs` when the clock here showed `ours`.
+    /// Records a clock sample: a report stamped `theirs` arrived at the local wall time `ours`.
     pub(crate) fn note_clock(&self, component: Component, theirs: u64, ours: u64) {
         if let Some(report) = self.board().0.get_mut(&component) {
             report.clock.note(theirs, ours);
         }
     }
 
-    /// A client's report named all servers that it does not reach.
+    /// Replaces the list of servers that a client cannot reach.
     pub(crate) fn note_reach(&self, client: Component, unreached: Vec<Unreached>) {
         if let Some(report) = self.board().0.get_mut(&client) {
             report.unreached = Some(unreached);
         }
     }
 
-    /// Keeps what a component's last report says of its progress.
+    /// Stores the progress information from a component's latest report.
     pub(crate) fn note_condition(&self, component: Component, condition: Condition) {
         if let Some(report) = self.board().0.get_mut(&component) {
             report.condition = condition;
@@ -190,14 +190,14 @@ impl Reports {
         *self.stalls.lock().unwrap_or_else(PoisonError::into_inner) = stalls;
     }
 
-    /// What each client said last that reported in this leadership.
+    /// Returns the unreachable servers of each client that has reported in this leader term.
     pub(crate) fn unreached(&self) -> BTreeMap<SdcId, Vec<Unreached>> {
         let board = self.board();
         let clients = board.0.iter().filter(|(component, _)| component.kind == Kind::Sdc);
         clients.filter_map(|(client, report)| Some((SdcId(client.id), report.unreached.clone()?))).collect()
     }
 
-    /// What is to be said of clocks, see [`ClockSamples::judge`].
+    /// Returns the components whose clock skew status has changed; see [`ClockSamples::judge`].
     pub(crate) fn judge_clocks(
         &self,
         tolerance_ms: u64,
@@ -210,7 +210,7 @@ impl Reports {
         board.0.iter().filter_map(judged).collect()
     }
 
-    /// Keeps a report in the place of the one before.
+    /// Stores a report, replacing the component's previous one.
     pub(crate) fn note(&self, component: Component, metrics: BTreeMap<String, f64>, next: Option<Duration>) {
         self.board().note(Instant::now(), component, metrics, next);
     }
@@ -220,7 +220,7 @@ impl Reports {
         self.board().0.get(&component).map(|report| report.metrics.clone()).unwrap_or_default()
     }
 
-    /// How long ago a component reported; none of one that has not in this leadership.
+    /// Returns the time since the component's last report, or `None` if it has sent none in this leader term.
     pub(crate) fn silence(&self, component: Component) -> Option<Duration> {
         let board = self.board();
         board.0.get(&component).filter(|report| report.heard).map(|report| report.silence(Instant::now()))
@@ -235,12 +235,12 @@ impl Reports {
         sums.into_iter().map(|(name, sum)| (name, sum as u64)).collect()
     }
 
-    /// How the registered components are by their reports; those never heard count from the first look.
+    /// Returns each registered component's status. For one that never reported, silence counts from the first poll.
     pub(crate) fn look(&self, registered: &[(Component, ProcessId)], patience: Patience) -> Vec<Verdict> {
         self.board().look(Instant::now(), registered, patience)
     }
 
-    /// How they reported since the last sample.
+    /// Returns and resets each component's reporting statistics.
     pub(crate) fn sample(&self) -> Vec<Sampled> {
         self.board().sample(Instant::now())
     }

@@ -2,7 +2,7 @@
 
 use pflex_proto::pb;
 
-/// The part of a health report that shows whether a component gets on with its work.
+/// The part of a health report that shows whether a component is making progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Condition {
     /// The revision of a client's map. Clients of release 0.3.0 do not report it.
@@ -11,16 +11,16 @@ pub(crate) struct Condition {
     pub(crate) waiting: Vec<pb::WaitingIo>,
     /// An MDM's file system, if it is short of space.
     pub(crate) disk: Option<pb::DiskShortage>,
-    /// A client's wrapping keys, and the volumes that they do not open.
+    /// A client's wrapping keys, and the volumes that they cannot unlock.
     pub(crate) volume_keys: Option<pb::VolumeKeyReport>,
 }
 
-/// One finding.
+/// One stall found by the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Stall {
-    /// A word for the log, which also tells two findings about one object apart.
+    /// A short label for the log, which also distinguishes findings about the same object.
     pub(crate) kind: &'static str,
-    /// As `noun name`.
+    /// The affected object, as `noun name`.
     pub(crate) object: String,
     /// Other objects whose `why` shows the finding.
     pub(crate) related: Vec<String>,

@@ -7,11 +7,12 @@ use super::{
     model::{Filling, Fullness, Pool, Setting},
 };
 
-/// A pool has to be emptier by so much before it is said to have come back to an earlier stage: one at an edge is told of once.
+/// Hysteresis: usage must fall this many percentage points below a threshold before the level drops, so that it does
+/// not flap.
 const BACK_BY_PERCENT: u32 = 2;
 
 impl State {
-    /// What is to be said of a pool in which so much is left; none while it has room.
+    /// Returns the pool's fullness level given the space `left`, or `None` if it is below all thresholds.
     pub fn filling(&self, pool: &Pool, left: PoolRoom) -> Option<Filling> {
         let PoolRoom { device, percent, writable } = left;
         let limit = |setting| u32::try_from(self.settings().get(setting)).unwrap_or(100);
@@ -23,14 +24,14 @@ impl State {
         };
         let known = pool.filling.map(|filling| filling.stage);
         let now = stage(percent);
-        // As long as a little more would be the same stage as before, it is.
+        // Lower the level only if it would still be lower with `BACK_BY_PERCENT` more usage.
         let stage = if now < known { stage(percent + BACK_BY_PERCENT).min(known) } else { now }?;
         Some(Filling { stage, percent, device, writable })
     }
 }
 
 impl Filling {
-    /// As what is said of the pool.
+    /// Returns the message for operators.
     pub fn words(&self) -> String {
         let Self { stage, percent, device, writable } = self;
         let help = "add devices, delete volumes, or trim what files no longer use";
@@ -48,7 +49,7 @@ impl Filling {
     }
 }
 
-/// That a pool fills up, and that copies have no place there, as was last said.
+/// Returns the `pflex why` causes for a pool's logged fullness level and placement problem.
 pub(super) fn room_causes(pool: &Pool) -> impl Iterator<Item = Cause> {
     let words =
         [pool.filling.map(|filling| filling.words()), pool.no_place.map(|no_place| no_place.words().to_owned())];

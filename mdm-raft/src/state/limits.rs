@@ -1,6 +1,6 @@
-//! What the state machine refuses to exceed (I10): PowerFlex's documented limits times four.
+//! The limits that the state machine enforces (I10), mostly four times PowerFlex's documented limits.
 //!
-//! They are part of what a command means: changing one is a change of `COMMAND_VERSION`.
+//! They are part of the meaning of commands, so changing one requires a new `COMMAND_VERSION`.
 
 /// Protection domains.
 pub const MAX_DOMAINS: usize = 1_024;
@@ -16,40 +16,39 @@ pub const MAX_DEVICES: usize = 16_384;
 pub const MAX_SDCS: usize = 8_192;
 /// Registered MDMs and consoles.
 pub const MAX_NODES: usize = 1_024;
-/// Ids that MDMs ever had: one more with each node that is replaced.
+/// MDM ids ever used; each replaced MDM adds one.
 pub const MAX_MDM_IDS: usize = 4_096;
 /// Volumes.
 pub const MAX_VOLUMES: usize = 524_288;
 /// Snapshots of one volume: PowerFlex's documented limit.
 pub const MAX_SNAPSHOTS_PER_VOLUME: usize = 126;
-/// Volumes of one tree, which each change of it sends to all servers of its pool.
+/// Volumes in one volume tree. Every change sends the whole tree to all servers of its pool.
 pub const MAX_TREE_VOLUMES: usize = 1_024;
-/// Volumes that go over to a new layer at one moment.
+/// Volumes in one snapshot barrier.
 pub const MAX_CUT_VOLUMES: usize = 1_024;
-/// Schedules of snapshots: each is looked at every second.
+/// Snapshot schedules. Each is checked every second.
 pub const MAX_POLICIES: usize = 256;
-/// Levels of one: hours, days, weeks, months and years.
+/// Retention levels of one schedule, such as hours, days, weeks, months and years.
 pub const MAX_POLICY_LEVELS: usize = 6;
-/// Cuts that are open at a time: each is looked through for names and after each change of primaries.
+/// Open snapshot barriers. All are scanned on name checks and after each change of primaries.
 pub const MAX_CUTS: usize = 256;
-/// Bytes of a snapshot's name with those of its volumes before it: `a@b@c` is a snapshot of a snapshot that was
-/// written.
+/// Bytes of a snapshot's full name. `a@b@c` is a snapshot of a writable snapshot.
 pub const MAX_SNAPSHOT_NAME_BYTES: usize = 255;
-/// How long a snapshot can be protected at a time: ten years. A mistake cannot be taken back.
+/// The longest protection that one command can give a snapshot: ten years. A protection cannot be shortened.
 pub const MAX_PROTECTED_MS: u64 = 3_653 * 86_400_000;
-/// Finished rebuilds, drains and rebalances kept of each pool: a day of one disk that comes and goes does not push out those of other pools.
+/// Finished rebuild, drain and rebalance jobs kept per pool, so that a flapping disk cannot evict other pools' history.
 pub const MAX_JOBS_KEPT: usize = 8;
-/// Bytes kept of what opened a rebuild.
+/// Bytes kept of the reason for a rebuild.
 pub const MAX_JOB_WHY_BYTES: usize = 256;
 /// Mappings of one volume: every watcher gets them all with each change.
 pub const MAX_MAPPINGS_PER_VOLUME: usize = 1_024;
 /// Bytes of a volume: 1 PiB.
 pub const MAX_VOLUME_BYTES: u64 = 1 << 50;
-/// Placement groups of a pool; all are rows of one command when the pool is placed.
+/// Placement groups (PGs) per pool. One command writes all their rows when the pool is placed.
 pub const MAX_PGS_PER_POOL: u32 = 4_096;
-/// Copies that one command moves: each move stops its group's IO for a moment, and the next command follows a second later.
+/// Replica moves per command. Each briefly pauses its PG's IO, and the next command follows a second later.
 pub const MAX_MOVES: usize = 512;
-/// Copies of a placement group.
+/// Replicas per placement group.
 pub const MAX_COPIES: u32 = 4;
 /// Bytes of a name.
 pub const MAX_NAME_BYTES: usize = 63;
@@ -63,91 +62,92 @@ pub const MAX_TEXT_BYTES: usize = 1_024;
 pub const MAX_DEVICES_PER_SDS: usize = 64;
 /// Proposals, volumes or token uses in one command, so that one apply stays short.
 pub const MAX_BATCH: usize = 16_384;
-/// Servers that one client may say it does not reach; the others are not named.
+/// Unreachable servers that one client may report; further ones are omitted.
 pub const MAX_UNREACHED: usize = 64;
-/// Volumes that are named as waiting for one of them.
+/// Volumes listed as blocked by one unreachable server.
 pub const MAX_WAITING_VOLUMES: usize = 64;
-/// Operations that one command issues tokens for: each leaves a record, and its answer is kept for repeats.
+/// Per-IO tokens issued by one command. Each leaves a record, and the result is kept for retries.
 pub const MAX_PLANS: usize = 512;
-/// Verdicts about SDSs in one command: all of a pool of the usual size at once. Each leaves its words in the event.
+/// Failure detection verdicts per command; enough for all SDSs of a typical pool. Each adds text to the event.
 pub const MAX_VERDICTS: usize = 512;
 
 /// Volumes are thin: their sizes may add up to this many times what the pool can hold (its devices' bytes divided by
 /// the copies). Five is what PowerFlex allows at most; beyond it a pool can fill up faster than anyone can react.
 pub const OVERCOMMIT_RATIO: u64 = 5;
 
-/// Groups in one report of a device after a restore (S19): some 100 bytes each.
+/// PGs in one device report after a restore (S19), at about 100 bytes each.
 pub const MAX_REPORTED_GROUPS: usize = 1_024;
 /// Volumes in one report of a device after a restore: three bytes each, as a rule.
 pub const MAX_REPORTED_VOLUMES: usize = 16_384;
-/// Groups that devices report after a restore and the backup does not know: pools that came after it.
+/// PGs that devices report after a restore but the backup lacks, because their pools were created later.
 pub const MAX_UNKNOWN_GROUPS: usize = 65_536;
 /// Parts of a server's catalog, of 512 KiB each: twice the map of a cluster with the most volumes.
 pub const MAX_CATALOG_PARTS: usize = 512;
 
 /// Sessions open at once.
 pub const MAX_SESSIONS: usize = 65_536;
-/// Outcomes kept above a client's low-water mark (S17), one of 4 KiB and more counting for several; a client with more in
-/// flight is refused until it moves it.
+/// Outcomes kept above a client's low-water mark (S17); one of 4 KiB or more counts as several. Further requests are
+/// refused until the client advances the mark.
 pub const MAX_OUTCOMES_PER_SESSION: u32 = 1_024;
-/// A session unused for this long is forgotten: longer than any deadline of a retry, short enough that a command line
-/// run each second holds a few thousand.
+/// An idle session expires after this long: longer than any retry deadline, yet short enough that one CLI call per
+/// second keeps only a few thousand open.
 pub const SESSION_IDLE_MS: u64 = 3_600_000;
 
-/// How long a token is good (S21).
+/// The lifetime of an IO token (S21).
 pub const TOKEN_LIFE_MS: u64 = 60_000;
-/// No token of before a revocation is good anywhere after this (S20): 68.5 s of real time bound it on an SDS that hears no
-/// MDM, by the proof in the SDS's `admission::freshness`; the rest is for clocks that run apart (500 ppm are 34 ms).
+/// The time after a revocation by which no earlier token is valid anywhere (S20). On an SDS without contact to an MDM
+/// the bound is 68.5 s of real time, as proven in the SDS's `admission::freshness`; the rest covers clock drift (34 ms
+/// at 500 ppm).
 pub const REVOKED_WITHIN_MS: u64 = 68_500 + 1_500;
 /// How long an expired token stays in `io_tokens` for the audit.
 pub const TOKEN_RETENTION_MS: u64 = 600_000;
 /// Rows of `io_tokens`; beyond it the oldest go first, even before their retention ends.
 pub const MAX_TOKENS: usize = 262_144;
-/// Sources of refused tokens told apart: somebody who makes up names fills the table, and no more.
+/// Distinct senders of refused tokens that are tracked, so that forged identities cannot grow the table without bound.
 pub const MAX_BAD_SOURCES: usize = 4_096;
-/// A source of refused tokens that was silent for so long makes room for another: a day.
+/// A sender of refused tokens may be evicted after this long without one: a day.
 pub const BAD_SOURCE_RETENTION_MS: u64 = 24 * 3_600_000;
-/// Between two events about one source of refused tokens.
+/// The minimum interval between events about one sender of refused tokens.
 pub const BAD_SOURCE_TOLD_EVERY_MS: u64 = 60_000;
 /// Events kept: days of a busy cluster, some twenty megabytes.
 pub const MAX_EVENTS: usize = 65_536;
 /// Samples of heartbeats kept: an hour of one a minute, each with all components.
 pub const MAX_HEARTBEAT_SAMPLES: usize = 60;
-/// Samples of sums over the cluster kept: a day of one a minute.
+/// Samples of cluster-wide totals kept: a day at one per minute.
 pub const MAX_METRIC_SAMPLES: usize = 1_440;
 /// Metrics of one sample.
 pub const MAX_METRICS_PER_SAMPLE: usize = 128;
-/// Registrations that a component can count: what an SDC makes of them fits above its other counters.
+/// The maximum registration count of a component. An SDC packs the count into the bits above its other counters.
 pub const MAX_REGISTRATIONS: u64 = 1 << 20;
 /// Registrations remembered per component.
 pub const MAX_REGISTRATIONS_KEPT: usize = 16;
 
-/// People.
+/// Users.
 pub const MAX_USERS: usize = 1_024;
-/// Sessions of people, keys of programs and codes, all together.
+/// Logins, API keys and login codes in total.
 pub const MAX_CREDENTIALS: usize = 16_384;
-/// Tokens to join with that were not used, and those that were as long as their time lasts.
+/// Join tokens, including used ones that have not expired.
 pub const MAX_JOIN_TOKENS: usize = 4_096;
-/// A token to join with is for now, not for the drawer.
+/// The longest lifetime of a join token, which is meant for prompt use.
 pub const MAX_JOIN_TOKEN_MS: u64 = 30 * 86_400_000;
-/// Generations of the authority that are trusted at a time: one that signs, and those before it.
+/// CA generations trusted at once: the signing one and its predecessors.
 pub const MAX_AUTHORITIES: usize = 4;
-/// Bytes of an authority's certificates by those before it.
+/// Bytes of a CA's cross-signed certificates.
 pub const MAX_BETWEEN_BYTES: usize = 8 << 10;
-/// By then every process that runs has a certificate of a new authority, and trusts it: they look each ten minutes, and wait for an
-/// hour.
+/// The time within which every running process trusts a new CA and has a certificate from it. Processes check every ten
+/// minutes and wait an hour before renewing.
 pub const AUTHORITY_OVERLAP_MS: u64 = 2 * 3_600_000;
-/// Sessions of one user: a browser and a shell on each of his machines. The oldest one ends for a further one.
+/// Logins per user; enough for a browser and a shell on each machine. A further login ends the oldest.
 pub const MAX_LOGINS_PER_USER: usize = 32;
-/// How long an access token is good.
+/// The lifetime of an access token.
 pub const ACCESS_MS: u64 = 15 * 60_000;
-/// How long a login lasts that nobody uses: a working day.
+/// The idle timeout of a login: a working day.
 pub const LOGIN_IDLE_MS: u64 = 12 * 3_600_000;
-/// How long one lasts that is used all the time.
+/// The maximum lifetime of a login, even in constant use.
 pub const LOGIN_LIFE_MS: u64 = 30 * 24 * 3_600_000;
-/// How long somebody has to follow a link.
+/// The lifetime of the code in a login link.
 pub const LOGIN_CODE_MS: u64 = 10 * 60_000;
-/// Refused callers that are told apart in one event.
+/// Distinct refused callers in one event.
 pub const MAX_REFUSED_CALLERS: usize = 64;
 /// Bytes of a volume's wrapped key: 92 today.
 pub const MAX_WRAPPED_KEY_BYTES: usize = 256;

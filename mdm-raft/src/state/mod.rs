@@ -1,12 +1,13 @@
 //! The replicated state and what commands do to it: pure, no clock, no randomness, no I/O.
 //!
-//! Reading order: `model` (the nouns), `table` and `rows` (how they are kept), `tracked` (a table that knows what
-//! changed), `apply` (the commands), `check` (the invariants), `query`, `why` and `event` (what others see
-//! of it), `lineage` (what it knows of its past), `limits`, `restore` and `recovery` (beginning again from a backup).
+//! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked` (a table that records its
+//! changes), `apply` (commands), `check` (invariants), `query`, `why` and `event` (read access), `lineage` (leadership
+//! history), `limits`, `restore` and `recovery` (restoring from a backup).
 //!
 //! Invariants:
+//!
 //! - the same commands give the same state, rows and outcomes on every member;
-//! - the rows of all applies, loaded, are the state: nothing lives only in memory but what `load` derives;
+//! - loading the rows written by all applies reproduces the state: only what `load` derives lives in memory alone;
 //! - a refused command changes nothing but its session.
 
 mod access;
@@ -72,14 +73,14 @@ use self::{
 };
 use crate::command::Outcome;
 
-/// What one command did.
+/// The effects of applying one command.
 #[derive(Debug)]
 pub struct Applied {
-    /// What its proposer is told.
+    /// The result for the proposer.
     pub outcome: Outcome,
-    /// What the store writes, in one batch.
+    /// The row changes, which the store writes in one batch.
     pub rows: Vec<RowChange>,
-    /// What watchers of the map are told.
+    /// The changes for watchers of the cluster map.
     pub events: Vec<MapEvent>,
 }
 
@@ -87,11 +88,11 @@ pub struct Applied {
 #[derive(Debug, thiserror::Error)]
 #[error("row {key:02x?} of table {table} cannot be loaded", table = table.name())]
 pub struct LoadError {
-    /// Where.
+    /// The row's table.
     pub table: Table,
-    /// Which row.
+    /// The row's key.
     pub key: Vec<u8>,
-    /// Why.
+    /// The cause.
     #[source]
     pub source: RowError,
 }
@@ -99,7 +100,7 @@ pub struct LoadError {
 /// A row as a store has it: table, key, value.
 pub type StoredRow = (Table, Box<[u8]>, Box<[u8]>);
 
-/// Everything the cluster has agreed on.
+/// The replicated state of the cluster.
 #[derive(Clone, Default)]
 pub struct State {
     config: Tracked<ConfigRow>,
@@ -140,7 +141,7 @@ pub struct State {
     join_tokens: Tracked<JoinToken>,
     /// Derived from the tables after each apply and at load.
     names: Names,
-    /// As `names`.
+    /// Per-pool totals, derived like `names`.
     sums: Sums,
 }
 
@@ -158,7 +159,7 @@ macro_rules! each_table {
 use each_table;
 
 impl State {
-    /// The state of a store's rows; they may come in any order.
+    /// Builds the state from a store's rows, which may come in any order.
     ///
     /// # Errors
     /// At the first row that does not decode.
@@ -241,7 +242,7 @@ impl State {
         self.position().log_time
     }
 
-    /// Who the cluster is; none before the bootstrap command.
+    /// Returns the cluster's identity, or `None` before the bootstrap command.
     pub fn cluster(&self) -> Option<&Cluster> {
         match self.config.get(ConfigKey::Cluster) {
             Some(ConfigRow::Cluster(cluster)) => Some(cluster),
@@ -256,7 +257,7 @@ impl State {
         }
     }
 
-    /// What an operator has tuned.
+    /// Returns the cluster settings.
     pub fn settings(&self) -> Settings {
         match self.config.get(ConfigKey::Settings) {
             Some(ConfigRow::Settings(settings)) => settings.clone(),
@@ -269,7 +270,7 @@ impl State {
         self.cluster().is_some_and(|cluster| cluster.recovering)
     }
 
-    /// Which id belongs to which store of an MDM.
+    /// Returns the store that each MDM id belongs to.
     pub fn mdm_stores(&self) -> MdmStores {
         match self.config.get(ConfigKey::MdmStores) {
             Some(ConfigRow::MdmStores(stores)) => stores.clone(),
@@ -277,7 +278,7 @@ impl State {
         }
     }
 
-    /// When a leader last held back verdicts (S23).
+    /// Returns the last time that the mass-failure guard held back verdicts (S23), if ever.
     pub fn eviction_hold(&self) -> Option<EvictionHold> {
         match self.config.get(ConfigKey::EvictionHold) {
             Some(ConfigRow::EvictionHold(hold)) => Some(*hold),

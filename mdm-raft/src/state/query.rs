@@ -1,4 +1,4 @@
-//! What services ask the state: by id, by name, and sums.
+//! Read access to the state: lookups by id and by name, and totals.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -17,18 +17,18 @@ use super::{
 };
 use crate::placement::Candidate;
 
-/// How a placement group is.
+/// The health of a placement group (PG).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PgState {
-    /// Every copy is in sync and alive.
+    /// Every replica is in sync and alive.
     Active,
-    /// It serves with fewer copies than it should have.
+    /// The PG serves IO with fewer replicas than it should have.
     Degraded,
-    /// No in-sync copy is alive.
+    /// The PG has no primary or no live in-sync replica.
     Unavailable,
 }
 
-/// What a pool has and holds.
+/// A pool's provisioning totals and PG counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PoolUsage {
     /// Bytes of its devices divided by its copies. Only the over-commit limit uses this, and every release must compute that
@@ -36,18 +36,18 @@ pub struct PoolUsage {
     capacity: ByteCount,
     /// Sum of its volumes' sizes.
     pub provisioned: ByteCount,
-    /// Groups with every copy in sync.
+    /// PGs with every replica in sync.
     pub active: u32,
-    /// Groups that serve with fewer copies.
+    /// PGs that serve IO with too few replicas.
     pub degraded: u32,
-    /// Groups without a live in-sync copy.
+    /// PGs without a primary or a live in-sync replica.
     pub unavailable: u32,
-    /// Groups without devices yet.
+    /// PGs not yet assigned to devices.
     pub unassigned: u32,
 }
 
 impl PoolUsage {
-    /// How many bytes of volumes it may have.
+    /// Returns the over-commit limit: the maximum total size of the pool's volumes.
     pub fn limit(&self) -> ByteCount {
         ByteCount(self.capacity.get().saturating_mul(OVERCOMMIT_RATIO))
     }
@@ -100,7 +100,7 @@ impl State {
         volume, volume_by_name, all_volumes: Volume by VolumeId in volumes;
     }
 
-    /// How full the tables are that have limits.
+    /// Returns the row counts of the tables that have limits.
     pub fn usage(&self) -> Usage {
         Usage {
             domains: self.domains.len(),
@@ -138,13 +138,13 @@ impl State {
         self.sds.values().filter(move |sds| sds.fault_set == Some(set))
     }
 
-    /// The SDS whose process says this name when it registers: the one that has it, or the one that had it when its
-    /// process last registered.
+    /// Finds the SDS for a registering process: by its current name, or by its former name if it was renamed since it
+    /// last registered.
     pub fn sds_registering_as(&self, name: &str) -> Option<&Sds> {
         self.sds_by_name(name).or_else(|| self.sds_formerly(name))
     }
 
-    /// As of an SDS.
+    /// Like `sds_registering_as`, for an SDC.
     pub fn sdc_registering_as(&self, name: &str) -> Option<&Sdc> {
         self.sdc_by_name(name).or_else(|| self.sdc_formerly(name))
     }
@@ -162,7 +162,7 @@ impl State {
         self.nodes.values()
     }
 
-    /// The machine of a component, as it said at its last registration.
+    /// Returns the host information from the component's last registration.
     pub fn machine_of(&self, component: Component) -> Option<&NodeMetadata> {
         self.metadata.get(component)
     }
@@ -177,7 +177,7 @@ impl State {
         registration.map(|registration| registration.process)
     }
 
-    /// A component as people call it; none if it is gone.
+    /// Returns a component's display name as `kind name`, or `None` if it does not exist.
     pub fn component_label(&self, component: Component) -> Option<String> {
         let name = match component.kind {
             Kind::Sds => &self.sds(component.id.into())?.name,
@@ -208,17 +208,17 @@ impl State {
         Some(Component { kind, id })
     }
 
-    /// The last starts of a component, oldest first.
+    /// Returns a component's recent registrations, oldest first.
     pub fn registrations_of(&self, component: Component) -> impl Iterator<Item = &Registration> {
         self.history.range((component, 0)..=(component, u64::MAX)).map(|row| &row.registration)
     }
 
-    /// The kept samples of sums, newest first.
+    /// Returns the retained samples of cluster-wide metrics, newest first.
     pub fn metrics_newest_first(&self) -> impl Iterator<Item = &ClusterMetrics> {
         self.metrics.values().rev()
     }
 
-    /// How components reported, by the sample of the same command.
+    /// Returns the health report statistics of the sample taken at `revision`.
     pub fn heartbeats_at(&self, revision: Revision) -> Option<&HeartbeatLog> {
         self.heartbeats.get(revision)
     }
@@ -233,12 +233,12 @@ impl State {
         self.health.get(component)
     }
 
-    /// The devices that may be given copies of a pool's groups: its own that are in service, and are to stay so and there.
+    /// Returns the pool's devices that may receive replicas: alive, not draining and not in maintenance.
     pub fn candidates(&self, pool: PoolId) -> Vec<Candidate> {
         self.candidates_if(pool, |device| device.alive && !self.is_in_maintenance(device.sds))
     }
 
-    /// The same once every maintenance is over: what is planned for good does not depend on it.
+    /// Like `candidates`, but as if all maintenance had ended, so that long-term plans do not depend on it.
     pub fn candidates_in_the_end(&self, pool: PoolId) -> Vec<Candidate> {
         self.candidates_if(pool, |device| device.alive || self.is_in_maintenance(device.sds))
     }
@@ -255,27 +255,27 @@ impl State {
         devices.filter_map(candidate).collect()
     }
 
-    /// A placement group; none while its pool has too few devices.
+    /// Returns a placement group, or `None` if it does not exist or its pool has too few devices to be placed.
     pub fn pg(&self, id: PgId) -> Option<&Pg> {
         self.pgs.get(id)
     }
 
-    /// Every placed group, by pool and number.
+    /// Returns all placed PGs, ordered by pool and index.
     pub fn all_pgs(&self) -> impl ExactSizeIterator<Item = &Pg> {
         self.pgs.values()
     }
 
-    /// The placed groups of a pool.
+    /// Returns the placed PGs of a pool.
     pub fn pgs_of(&self, pool: PoolId) -> impl Iterator<Item = &Pg> {
         self.pgs.range(PgId { pool, index: PgIndex(0) }..=PgId { pool, index: PgIndex(u32::MAX) })
     }
 
-    /// Whether the copy with this membership is alive in that very life.
+    /// Returns whether the member's device is alive and still in the same incarnation.
     pub fn is_alive(&self, member: &Member) -> bool {
         self.devices.get(member.device).is_some_and(|d| d.alive && d.incarnation == member.incarnation)
     }
 
-    /// How a group is.
+    /// Returns the health of a PG.
     pub fn pg_state(&self, pg: &Pg) -> PgState {
         let alive = pg.config.in_sync.iter().filter(|member| self.is_alive(member)).count();
         if pg.config.primary.is_none() || alive == 0 {
@@ -287,7 +287,7 @@ impl State {
         }
     }
 
-    /// The replicas of a group that are alive but not in sync: they join.
+    /// Returns the devices of a PG's replicas that are alive but not in sync, and so need a resync.
     pub fn joiners<'a>(&'a self, pg: &'a Pg) -> impl Iterator<Item = &'a Device> {
         pg.replicas
             .iter()
@@ -322,7 +322,8 @@ impl State {
         self.mappings.values()
     }
 
-    /// The bytes a pool has and has promised, without its groups: cheap, however many volumes there are.
+    /// Returns a pool's capacity and provisioned bytes without PG counts. The cost does not depend on the number of
+    /// volumes.
     pub(super) fn space_of(&self, pool: &Pool) -> PoolUsage {
         let sum = |sums: &BTreeMap<PoolId, u64>| sums.get(&pool.id).copied().unwrap_or_default();
         PoolUsage {
@@ -332,7 +333,7 @@ impl State {
         }
     }
 
-    /// What a pool has and holds.
+    /// Returns a pool's provisioning totals and PG counts.
     pub fn usage_of(&self, pool: &Pool) -> PoolUsage {
         let mut usage = self.space_of(pool);
         for pg in self.pgs_of(pool.id) {
@@ -366,18 +367,18 @@ impl State {
         self.secrets.values().map(|row| (row.key, &row.secret))
     }
 
-    /// The generation that verifies and does not sign yet.
+    /// Returns the secret generation that verifies tokens but does not sign yet, if any.
     pub fn next_key(&self) -> Option<KeyId> {
         let signing = self.cluster()?.newest_key;
         self.secrets.values().next_back().map(|row| row.key).filter(|newest| *newest > signing)
     }
 
-    /// The generation that signs no more, and when the last token it signed expires.
+    /// Returns the retired secret generation, if any, and when the last token that it signed expires.
     pub fn retiring_key(&self) -> Option<(KeyId, LogTime)> {
         self.secrets.values().find_map(|row| Some((row.key, row.last_expiry?)))
     }
 
-    /// The live SDSs, each with the process that must have a new generation before it signs.
+    /// Returns the live SDSs, each with its registered process.
     pub fn live_sds(&self) -> impl Iterator<Item = (&Sds, ProcessId)> {
         self.sds.values().filter(|sds| sds.alive).filter_map(|sds| Some((sds, sds.registration.as_ref()?.process)))
     }
@@ -387,7 +388,7 @@ impl State {
         self.tokens.get(id)
     }
 
-    /// Who sent tokens that were refused; first who did last.
+    /// Returns the senders of refused tokens, most recent first.
     pub fn bad_tokens_newest_first(&self) -> Vec<&BadTokens> {
         let mut rows: Vec<_> = self.bad_tokens.values().collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row.last));
@@ -399,8 +400,8 @@ impl State {
         self.tokens.values().rev()
     }
 
-    /// The chain that the token records form, and all of them, oldest first: a copy, because looking them through takes a
-    /// while.
+    /// Returns the token hash chain and a copy of all records, oldest first, so that the slow verification can run
+    /// without the state's lock.
     pub fn token_records(&self) -> (TokenChain, Vec<IoToken>) {
         (self.token_chain(), self.tokens.values().cloned().collect())
     }

@@ -1,7 +1,6 @@
-//! Bytes of each pool, and the copies its groups lack: derived from the tables, never stored.
+//! Per-pool totals, such as bytes and missing replicas. They are derived from the tables and never stored.
 //!
-//! A sum over all volumes at each creation made the hundred-thousandth volume cost a hundred thousand steps, on every
-//! member.
+//! They are updated incrementally, because summing all volumes on each creation would take linear time on every member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,25 +12,25 @@ use super::{
     model::{Device, Pg},
 };
 
-/// What the devices and volumes of each pool add up to; a pool without any has no entry.
+/// Totals per pool. A pool whose total is zero has no entry.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Sums {
-    /// Raw bytes of its devices that are to stay.
+    /// Raw bytes of the pool's devices, excluding draining ones.
     pub(super) capacity: BTreeMap<PoolId, u64>,
-    /// Sizes of its volumes that can be written.
+    /// The total size of the pool's writable volumes.
     pub(super) provisioned: BTreeMap<PoolId, u64>,
-    /// Trees with layers.
+    /// The number of volume trees with layers.
     pub(super) trees: BTreeMap<PoolId, u64>,
-    /// Copies that are not in sync.
+    /// Replicas that are not in sync.
     pub(super) missing: BTreeMap<PoolId, Missing>,
-    /// Devices that are being emptied.
+    /// Draining devices.
     pub(super) draining: BTreeMap<PoolId, BTreeSet<DeviceId>>,
-    /// Groups with a copy on its way, by the device that it leaves.
+    /// The number of PGs with a replica move in flight, by source device.
     pub(super) moving: BTreeMap<PoolId, BTreeMap<DeviceId, u32>>,
 }
 
 impl Sums {
-    /// From the whole tables.
+    /// Computes the totals from scratch.
     pub(super) fn of(state: &State) -> Self {
         let mut sums = Self::default();
         for (pool, bytes) in state.devices.values().filter_map(capacity) {
@@ -92,13 +91,13 @@ impl Sums {
     }
 }
 
-/// What a device adds to its pool.
+/// Returns the device's pool and the capacity that it contributes; `None` if it is draining or unassigned.
 fn capacity(device: &Device) -> Option<(PoolId, u64)> {
     device.draining.is_none().then_some((device.pool?, device.capacity.get()))
 }
 
 impl State {
-    /// Follows what the running apply has changed.
+    /// Updates the totals from the rows that the current command changed.
     pub(super) fn refresh_sums(&mut self) {
         for (_, before, now) in self.devices.changes() {
             follow(&mut self.sums.capacity, before.and_then(capacity), now.and_then(capacity));
@@ -133,7 +132,7 @@ fn follow(sums: &mut BTreeMap<PoolId, u64>, before: Option<(PoolId, u64)>, now: 
     }
 }
 
-/// Nothing is no entry, so that equal sums are equal maps.
+/// Adds to a pool's total. Zero creates no entry, so that equal totals give equal maps.
 fn add(sums: &mut BTreeMap<PoolId, u64>, pool: PoolId, bytes: u64) {
     if bytes > 0 {
         *sums.entry(pool).or_default() += bytes;

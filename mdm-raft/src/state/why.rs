@@ -1,6 +1,6 @@
-//! Why an object is in the state it is in: the fault, rule or limit behind it, with the command that made it so.
+//! `pflex why`: explains an object's state by the fault, rule or limit behind it, and the command that caused it.
 //!
-//! Everything here is derived from rows; nothing is guessed. What has no command behind it says so.
+//! Everything is derived from rows; nothing is guessed. A cause that no command produced has no revision.
 
 use std::collections::BTreeMap;
 
@@ -15,24 +15,24 @@ use super::{
 /// One reason.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cause {
-    /// A sentence.
+    /// The cause, as a sentence.
     pub what: String,
-    /// The command that made it so, if one did.
+    /// The revision of the command responsible, if any.
     pub revision: Option<Revision>,
 }
 
 /// The state of an object and what is behind it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Explanation {
-    /// As `noun name`.
+    /// The object, as `noun name`.
     pub object: String,
-    /// One or two words.
+    /// The object's state, in one or two words.
     pub state: String,
-    /// The most important first.
+    /// The causes, most important first.
     pub causes: Vec<Cause>,
 }
 
-/// Groups listed one by one; more of them are counted.
+/// The maximum number of placement groups (PGs) listed individually; the rest are counted.
 const LISTED: usize = 8;
 
 fn says(what: impl Into<String>) -> Cause {
@@ -49,7 +49,7 @@ impl State {
         self.why_at(words, self.log_time())
     }
 
-    /// The same, with waits reckoned from `now`, which may be well after the last command.
+    /// Like `why`, with remaining waits computed from `now`, which may be well after the last command.
     pub fn why_at(&self, words: &str, now: LogTime) -> Vec<Explanation> {
         let (noun, name) = match words.trim().split_once(char::is_whitespace) {
             Some((noun, name)) => (Some(noun), name.trim()),
@@ -146,7 +146,7 @@ impl State {
         causes
     }
 
-    /// S12: promotions by force that are on their way.
+    /// S12: explains the forced promotions in progress.
     fn frozen_causes(&self) -> Vec<Cause> {
         let frozen =
             self.pools.values().flat_map(|pool| pool.frozen.iter().map(move |(index, freeze)| (pool, index, freeze)));
@@ -162,7 +162,7 @@ impl State {
             .collect()
     }
 
-    /// What a restore makes of a group (S19).
+    /// S19: explains which configuration a restore chooses for this PG.
     fn reported_causes(&self, pg: &Pg) -> Vec<Cause> {
         let Some(choice) = self.choice_for(pg.id) else { return Vec::new() };
         let known = &choice.newest;
@@ -291,7 +291,7 @@ impl State {
         }
     }
 
-    /// Groups that are not well, by the command that made them so: the newest first.
+    /// Lists the pool's unhealthy PGs, grouped by the command that last changed them, newest first.
     fn worst_groups(&self, pool: &Pool) -> Vec<Cause> {
         let mut by_command: BTreeMap<Revision, Vec<&Pg>> = BTreeMap::new();
         for pg in self.pgs_of(pool.id).filter(|pg| self.pg_state(pg) != PgState::Active) {
@@ -409,7 +409,7 @@ impl State {
         Explanation { object: format!("device {}", device.id), state: state.to_owned(), causes }
     }
 
-    /// That a device is being emptied, and what that waits for.
+    /// Explains a device's drain and what blocks it.
     fn drain_causes(&self, device: &Device, now: LogTime) -> Vec<Cause> {
         let Some(since) = device.draining else {
             let what = "its share of the pool comes back once it is in service: a protected maintenance is over";
@@ -548,18 +548,18 @@ impl State {
         told.find(|told| kinds.is_empty() || kinds.contains(&told.kind))
     }
 
-    /// What last happened to the object itself.
+    /// Returns the object's latest audit event as a cause.
     fn last_deed(&self, object: &str) -> Option<Cause> {
         let event = self.last_event(object, &[])?;
         Some(by(format!("last change: {} ({}), by {}", event.what, event.kind, event.who), event.revision))
     }
 
-    /// How often an SDS was lost in the last minute, hour and day of log time: one that flaps shows.
+    /// Returns how often an SDS went down in the last minute, hour and day of log time.
     pub fn losses_of(&self, sds: SdsId) -> [u32; 3] {
         self.oscillation_of(Component { kind: Kind::Sds, id: sds.get() }, self.log_time())
     }
 
-    /// That a component was not well more than once lately, and that it is kept out for it.
+    /// Explains a component's repeated failures, and any readmission delay that results.
     fn flapping(&self, component: Component) -> Vec<Cause> {
         let now = self.log_time();
         let [minute, hour, day] = self.oscillation_of(component, now);
@@ -592,7 +592,7 @@ fn severity(state: &str) -> u8 {
     }
 }
 
-/// `pool.index`, as groups are printed.
+/// Parses a PG id of the form `pool.index`.
 fn pg_id(text: &str) -> Option<PgId> {
     let (pool, index) = text.split_once('.')?;
     Some(PgId { pool: PoolId(pool.parse().ok()?), index: PgIndex(index.parse().ok()?) })

@@ -1,5 +1,5 @@
-//! Pools that fill up, as the leader learned it from the devices, and pools that have no place for copies that they lack. It
-//! decides nothing here; see `state::filling` and `state::homes`.
+//! Records the pool fullness levels and placement problems that the leader reports. The decisions are made in
+//! `state::filling` and `state::homes`.
 
 use pflex_proto::ids::{ByteCount, DeviceId};
 
@@ -17,7 +17,7 @@ const ROOM: &str = "pool.room";
 const PLACES: &str = "pool.places";
 
 impl State {
-    /// Pools that have gone meanwhile are passed over.
+    /// Stores the reported status of each pool. Skips pools that have since been deleted.
     pub(super) fn judge_room(&mut self, judge: &proto::JudgeRoom) -> Effect {
         if judge.pools.len().max(judge.places.len()) > MAX_BATCH {
             return Err(validate::limit("pools", MAX_BATCH, "pools in one command"));
@@ -42,7 +42,7 @@ impl State {
         done(0_u64)
     }
 
-    /// One deed for each pool that came to another stage, or of whose missing copies something new is to be said.
+    /// Builds the audit event, with one part for each change of a pool's fullness level or placement problem.
     pub(super) fn judge_room_deed(&self, judge: &proto::JudgeRoom) -> Option<Deed> {
         let places = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
             let (before, pool) = (before.and_then(|pool| pool.no_place), now?);

@@ -1,4 +1,4 @@
-//! What each command does to the state. One file per noun; this one orders the steps that all commands share.
+//! Applies commands to the state. Each kind of object has its own file; this one has the steps that all commands share.
 
 mod audit;
 mod bad_token;
@@ -60,14 +60,15 @@ use crate::command::{
     Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto, releases::LAST_UNRECORDED_VERSION,
 };
 
-/// What `apply` knows besides the state and the command.
+/// The inputs of `apply` besides the state and the command.
 #[derive(Clone, Copy, Debug)]
 struct Context {
     revision: Revision,
-    /// That of the command before. Raft's own entries lie between them.
+    /// The revision of the previous command. Raft's internal entries may lie in between.
     previous: Revision,
     log_time: LogTime,
-    /// For people. It decides nothing but the end of a snapshot's protection, and that not alone.
+    /// The proposer's wall clock, for display. It affects only the end of a snapshot's protection, together with log
+    /// time.
     wall_time_ms: u64,
 }
 
@@ -95,12 +96,12 @@ impl Refusal {
 
 type Effect = Result<Answer, Refusal>;
 
-/// The answer of a command that changed the object with this id.
+/// Returns the result of a command that changed the object `id`.
 fn done(id: impl Into<u64>) -> Effect {
     Ok(Answer::Done(proto::Done { id: id.into() }))
 }
 
-/// The answer of a command that made, or found, the object with this id.
+/// Returns the result of a command that created the object `id`, or found that it `existed`.
 fn created(id: impl Into<u64>, existed: bool) -> Effect {
     Ok(Answer::Created(proto::Created { id: id.into(), existed }))
 }
@@ -109,9 +110,8 @@ impl State {
     /// Executes a command. `revision` is its log index and `log_time` its time in the log (S17).
     ///
     /// # Panics
-    /// When the command is of a newer version than this binary, or is out of order: applying less than, or other than,
-    /// what the other members apply would make the copies differ, so this member stops instead (I8). In debug builds
-    /// also when an invariant is broken.
+    /// If the command is newer than this binary supports, or out of order. Skipping or misapplying it would make the
+    /// members' states diverge, so this member halts instead (I8). In debug builds, also if an invariant is broken.
     pub fn apply(&mut self, revision: Revision, log_time: LogTime, command: &Command) -> Applied {
         assert!(
             command.version <= COMMAND_VERSION,
@@ -150,7 +150,7 @@ impl State {
         self.follow_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
     }
 
-    /// Executes the body, whatever its session.
+    /// Executes the command's body, without session deduplication.
     fn execute(&mut self, context: Context, command: &Command) -> Outcome {
         let command = &*self.with_names(command);
         let answer = match self.dispatch(context, command) {
@@ -290,7 +290,7 @@ impl State {
         }
     }
 
-    /// Takes the next id of a space.
+    /// Allocates an id from the counter that `next` advances.
     fn take_id<Id>(&mut self, next: impl FnOnce(&mut Counters) -> Id) -> Id {
         let mut counters = self.counters();
         let id = next(&mut counters);

@@ -1,7 +1,8 @@
-//! Policies: snapshots that are taken by themselves, and go when there are newer ones.
+//! Snapshot schedules (`Policy`): automatic snapshots and their retention.
 //!
-//! A tick is one command, which notes it and begins its cut, so it happens once whoever leads. What is too many goes
-//! with the `EndCut` of the new snapshots, never before. `upkeep::schedules` decides when this command is the right one.
+//! A scheduled run (tick) is one command that both records the run and starts its snapshot barrier, so it happens once
+//! even across leader changes. Expired snapshots are deleted by the `EndCut` that creates the new ones, never earlier.
+//! `upkeep::schedules` decides when to propose a run.
 
 use pflex_proto::{
     ids::{LogTime, VolumeId},
@@ -36,22 +37,22 @@ const MAX_EVERY_MINUTES: u32 = 366 * 24 * 60;
 pub struct Obstacle {
     /// Cause and remedy.
     pub why: String,
-    /// It stays until an operator acts.
+    /// Whether the obstacle persists until an operator acts.
     pub is_lasting: bool,
 }
 
 impl State {
-    /// The policy with this id.
+    /// Returns the schedule with this id.
     pub fn policy(&self, id: PolicyId) -> Option<&Policy> {
         self.policies.get(id)
     }
 
-    /// Every policy, the oldest first.
+    /// Returns all schedules, oldest first.
     pub fn all_policies(&self) -> impl ExactSizeIterator<Item = &Policy> {
         self.policies.values()
     }
 
-    /// The policy of this name.
+    /// Returns the schedule with this name.
     pub fn policy_by_name(&self, name: &str) -> Option<&Policy> {
         self.policies.values().find(|policy| policy.name == name)
     }
@@ -65,7 +66,7 @@ impl State {
         self.volumes.values().filter(move |volume| volume.policy == Some(policy))
     }
 
-    /// Makes a policy, or changes the one of this name. It begins with the next tick that comes.
+    /// Creates a schedule, or updates the one with this name. A new schedule first runs at its next due time.
     pub(super) fn set_policy(&mut self, context: Context, set: &proto::SetPolicy) -> Effect {
         let policy = self.checked_policy(set)?;
         let id = policy.id;
@@ -78,7 +79,7 @@ impl State {
         created(id, false)
     }
 
-    /// The policy as the command would leave it. A new one has id 0.
+    /// Returns the schedule that the command would produce, without applying it. A new schedule has id 0.
     ///
     /// # Errors
     /// The refusal that the command would get.
@@ -105,7 +106,7 @@ impl State {
             return Err(validate::invalid(object, what));
         }
         let all = set.keep.iter().map(|keep| *keep as usize).fold(0, usize::saturating_add);
-        // One place is for the new one, until the old one goes.
+        // Reserve one slot, because the new snapshot is taken before the oldest is deleted.
         let most = MAX_SNAPSHOTS_PER_VOLUME - 1;
         if set.keep.is_empty() || set.keep.contains(&0) || set.keep.len() > MAX_POLICY_LEVELS || all > most {
             let what = format!(
@@ -137,7 +138,7 @@ impl State {
         Deed::new("schedule.set", format!("schedule {}", set.name), what)
     }
 
-    /// Its snapshots stay, as any others.
+    /// Deletes a schedule. Its snapshots remain as ordinary snapshots.
     pub(super) fn delete_policy(&mut self, delete: &proto::DeletePolicy) -> Effect {
         let id = self.named_policy(&delete.name)?.id;
         let followers: Vec<VolumeId> = self.followers(id).map(|volume| volume.id).collect();
@@ -150,7 +151,7 @@ impl State {
         Deed::new("schedule.delete", format!("schedule {}", delete.name), "deleted; its snapshots stay")
     }
 
-    /// Has a volume follow a policy, or none.
+    /// Assigns a volume to a schedule, or unassigns it if the schedule name is empty.
     pub(super) fn follow_policy(&mut self, follow: &proto::FollowPolicy) -> Effect {
         let volume = self.named_volume(&follow.volume)?;
         let (id, frozen, object) = (volume.id, volume.frozen, format!("volume {}", volume.name));
@@ -178,8 +179,8 @@ impl State {
         Deed::new("volume.schedule", format!("volume {}", follow.volume), what)
     }
 
-    /// Snapshots of all volumes of a policy at one moment. One that cannot be taken now is left out, and the event says
-    /// so: the others do not wait for it.
+    /// Starts one snapshot barrier for all volumes of a schedule. A volume that cannot be snapshotted now is skipped
+    /// and named in the event, so that it does not delay the others.
     pub(super) fn run_tick(&mut self, context: Context, run: &proto::RunTick) -> Effect {
         let (id, minute) = (PolicyId(run.policy_id), Minute(run.minute));
         let object = format!("schedule {id}");
@@ -196,7 +197,7 @@ impl State {
         self.may_begin_cuts()?;
         let mut beginning = Beginning::new(Purpose::Tick(Tick { policy: id, minute }));
         for volume in self.followers(id) {
-            // Whoever is refused is none of it, and named by the event.
+            // Ignore the error: the volume is skipped, and the event names it.
             drop(beginning.add(self, volume, &format!("{}.{}", policy.name, minute.0)));
         }
         let has_room = beginning.has_room(self).is_ok();
@@ -236,8 +237,8 @@ impl State {
         Deed::new("schedule.tick", format!("schedule {name}"), what).severe(severity)
     }
 
-    /// What a policy has too many of since a tick, of these volumes: the oldest of each level. What is mapped, written,
-    /// protected or being copied stays, and goes with a later one.
+    /// Deletes the oldest snapshots of `volumes` that exceed each retention level after `tick`. Snapshots that are
+    /// mapped, writable, protected or being copied are left for a later run.
     pub(super) fn let_surplus_go(&mut self, context: Context, tick: Tick, volumes: &[VolumeId]) {
         let Some(policy) = self.policies.get(tick.policy) else { return };
         let volumes = volumes.iter().filter_map(|id| self.volumes.get(*id));
@@ -249,7 +250,8 @@ impl State {
         surplus.into_iter().for_each(|id| drop(self.volumes.remove(id)));
     }
 
-    /// The snapshots of a volume that the end of a tick's cut deletes, if they are free to go.
+    /// Returns the volume's snapshots that exceed the retention once `tick` has taken its snapshot. Not all may be
+    /// deletable.
     pub fn surplus_of_tick(&self, policy: &Policy, tick: Minute, volume: &Volume) -> Vec<&Volume> {
         let mut taken: Vec<(Minute, &Volume)> = self
             .snapshots_of(volume)
@@ -258,7 +260,7 @@ impl State {
         taken.sort_by_key(|(minute, _)| std::cmp::Reverse(*minute));
         let mut surplus = Vec::new();
         for (level, keep) in policy.keep.iter().enumerate() {
-            // The new one is not among them yet.
+            // The new snapshot is not in `taken` yet, but counts towards its level.
             let keep = *keep as usize - usize::from(policy.level(tick) == level);
             let older = taken.iter().filter(|(minute, _)| policy.level(*minute) == level).skip(keep);
             surplus.extend(older.map(|(_, snapshot)| *snapshot));
@@ -274,7 +276,7 @@ impl State {
             && !snapshot.protected.is_some_and(|protected| protected.holds(now, wall_ms))
     }
 
-    /// Why a snapshot of this name would be refused now.
+    /// Returns why a snapshot with this name would be refused now, or `None` if it can be taken.
     pub fn snapshot_obstacle(&self, volume: &Volume, name: &str) -> Option<Obstacle> {
         let mut beginning = Beginning::new(Purpose::Snapshots);
         let checked = self.may_begin_cuts().and_then(|()| beginning.add(self, volume, name));

@@ -1,8 +1,8 @@
-//! Moves: a volume and its snapshots are copied into a tree of their own, in another pool or in the same one.
+//! Volume moves: a volume and its snapshots are copied into a new volume tree, in another pool or in the same one.
 //!
-//! Each round begins with a cut and copies what that has closed (L16). During the last one the volumes' IO waits (L15), and one
-//! command then puts them into the new tree. Until that command they are whole in the old one, so a move can be called off
-//! at any time. Nothing else may change their layers meanwhile.
+//! Each copy round starts with a snapshot barrier and copies the layers that the barrier closed (L16). IO is held
+//! during the last round (L15), and one command then switches the volumes to the new tree. Until then they are complete
+//! in the old tree, so a move can be cancelled at any time. No other operation may change their layers during the move.
 
 use std::collections::BTreeSet;
 
@@ -23,26 +23,26 @@ use crate::{
     },
 };
 
-/// Moves under way in the cluster. They share what each device copies at once, so more would not be done sooner.
+/// The maximum number of concurrent moves. They share each device's copy capacity, so more would not finish sooner.
 const MAX_MOVES: usize = 16;
 
 impl State {
-    /// The moves that are under way, each with the tree that it leaves.
+    /// Returns the moves in progress, each with its source tree.
     pub fn all_moves(&self) -> impl Iterator<Item = (&VolumeTree, &Move)> {
         self.trees.values().filter_map(|tree| Some((tree, tree.moving.as_ref()?)))
     }
 
-    /// The move that a volume is in.
+    /// Returns the move that includes this volume, if any.
     pub fn move_of(&self, volume: &Volume) -> Option<&Move> {
         self.trees.get(volume.vtree)?.moving.as_ref().filter(|moving| moving.volumes.contains(&volume.id))
     }
 
-    /// The cut with which the next round of a move is beginning.
+    /// Returns the open snapshot barrier that starts the move's next round, if any.
     pub fn cut_of_move(&self, moving: &Move) -> Option<&Cut> {
         self.cuts.get(self.volumes.get(*moving.volumes.first()?)?.cut?)
     }
 
-    /// Answers with the tree that the volume will be in: its own if there is nothing to do.
+    /// Starts a move. The result is the id of the target tree, or of the current tree if there is nothing to do.
     pub(super) fn begin_move(&mut self, context: Context, begin: &proto::BeginMove) -> Effect {
         let volume = self.named_volume(&begin.volume)?;
         let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
@@ -69,7 +69,7 @@ impl State {
         let closed = family.iter().filter(|volume| volume.frozen).map(|volume| volume.head).collect();
         let to_pool = pool.id;
         self.cut_for_round(context, &volumes, false)?;
-        // Trees and volumes share their numbers. No volume gets this one.
+        // Trees and volumes share one id space; no volume will get this id.
         let to_tree = self.take_id(|counters| {
             counters.volume = counters.volume.next();
             VtreeId(counters.volume.get())
@@ -80,10 +80,10 @@ impl State {
         created(to_tree.get(), false)
     }
 
-    /// A volume, its snapshots, and theirs. Clones are not among them.
+    /// Returns a volume with its snapshots and, recursively, their snapshots. Excludes clones.
     pub(in crate::state) fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
         let (mut family, prefix) = (vec![volume], format!("{}@", volume.name));
-        // In the order of their ids, so each comes after the one that it was taken of.
+        // Iteration is in id order, so each snapshot comes after its source.
         for other in self.volumes_of_tree(volume.vtree) {
             if other.name.starts_with(&prefix) || family.iter().any(|member| other.of == Some(member.id)) {
                 family.push(other);
@@ -118,7 +118,7 @@ impl State {
         self.follows_layers(pool.id)
     }
 
-    /// A client of an older release would fail the requests that it has under way at the switch.
+    /// Refuses volumes mapped to an older client, which would fail its requests in flight at the switchover.
     fn clients_follow(&self, volumes: &[VolumeId]) -> Result<(), Refusal> {
         for mapping in volumes.iter().flat_map(|volume| self.mappings_of(*volume)) {
             let sdc = self.sdcs.get(mapping.sdc);
@@ -142,7 +142,7 @@ impl State {
         Ok(())
     }
 
-    /// The cut of a move has ended.
+    /// Starts a move's next copy round after its barrier has finished.
     pub(super) fn begin_round(&mut self, cut: &Cut, last: bool) {
         let Some(volume) = cut.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return };
         self.trees.update(volume.vtree, |tree| {
@@ -174,7 +174,8 @@ impl State {
         done(advance.to_tree_id)
     }
 
-    /// The new tree begins as a copy of the old one. Each then lets go of the layers that only the other's volumes have.
+    /// Switches the moved volumes to the new tree, which starts as a copy of the old one. Each tree then drops the
+    /// layers that only the other's volumes use.
     fn switch_trees(&mut self, tree: VolumeTree, moving: &Move) -> Result<(), Refusal> {
         self.clients_follow(&moving.volumes)?;
         self.trees.update(tree.id, |tree| tree.moving = None);
@@ -182,7 +183,7 @@ impl State {
         for (nth, id) in moving.volumes.iter().enumerate() {
             self.volumes.update(*id, |volume| {
                 (volume.vtree, volume.pool) = (moving.to_tree, moving.to_pool);
-                // A writable snapshot that leaves its volume behind is a volume like any other.
+                // A writable snapshot that moves without its source volume becomes an ordinary volume.
                 volume.of = volume.of.filter(|_| nth > 0);
             });
         }
@@ -206,7 +207,7 @@ impl State {
         done(tree.get())
     }
 
-    /// Ends the move out of a tree, with its cut. The volumes go on with the heads that they have.
+    /// Cancels the move out of `tree` and its open barrier. The volumes keep their current head layers.
     pub(in crate::state) fn drop_move(&mut self, tree: VtreeId) {
         let cut = self.trees.get(tree).and_then(|tree| self.cut_of_move(tree.moving.as_ref()?)).cloned();
         if let Some(cut) = cut {
@@ -216,8 +217,8 @@ impl State {
         self.trees.update(tree, |tree| tree.moving = None);
     }
 
-    /// Ends the moves into pools where the running command gives up acknowledged writes (S12, S26). Blocks that were copied
-    /// may be among those, and the volumes would arrive with holes.
+    /// Cancels moves into pools in which the current command discards acknowledged writes (S12, S26). Blocks that were
+    /// already copied may be among those, so the volumes would arrive with holes.
     pub(in crate::state) fn drop_damaged_moves(&mut self) {
         let forced = self.pgs.changes().filter(|(_, before, now)| {
             before.zip(*now).is_some_and(|(before, now)| now.forced && now.config.epoch != before.config.epoch)
@@ -250,12 +251,13 @@ impl State {
         moving.volumes.first().map_or("", |volume| self.name_of_volume(*volume))
     }
 
-    /// Rounds are no events.
+    /// Returns whether the current command ended a move's barrier, which produces no audit event.
     pub(super) fn has_ended_cut_of_move(&self) -> bool {
         self.cuts.changes().any(|(_, before, _)| before.is_some_and(|cut| matches!(cut.purpose, Purpose::Move { .. })))
     }
 
-    /// Of the move that the running command has begun, finished, or abandoned for this reason.
+    /// Builds the audit event for a move that the current command started, finished or abandoned. `abandoned` is the
+    /// reason.
     pub(super) fn move_deed(&self, abandoned: Option<&str>) -> Option<Deed> {
         let (moving, begins) = self.trees.changes().find_map(|(_, before, now)| {
             let [before, now] = [before, now].map(|tree| tree.and_then(|tree| tree.moving.as_ref()));

@@ -1,7 +1,7 @@
-//! Restoring and shrinking: the two cuts that change what their own volume shows.
+//! Volume restore and shrink: the two snapshot barriers that change the content of their own volume.
 //!
-//! Until `EndCut` the volume has an ordinary new head on its old content, so an attempt that fails changes nothing. Both raise the
-//! volume's epoch at their end, because tokens name the range that they cover (S20).
+//! Until `EndCut` the volume just has a new head layer over its old content, so a failed attempt changes nothing. Both
+//! operations finish by raising the volume's epoch, because IO tokens name the byte range that they cover (S20).
 
 use super::{
     Refusal,
@@ -53,7 +53,7 @@ impl State {
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| snapshot.size > volume.size) {
             self.room_for(&object, pool, snapshot.size, volume.size)?;
         }
-        // A tree without room for the restored head says so now, not after IO was held in vain.
+        // If the tree cannot take the restored head layer, fail now rather than after holding IO.
         Growing::default().grow(self, volume, snapshot.head, None)?;
         Ok(beginning)
     }
@@ -79,7 +79,7 @@ impl State {
         Ok(beginning)
     }
 
-    /// The volume of a restore or shrink as it is once the cut has ended; none for other cuts.
+    /// Returns the volume as it will be after a restore or shrink, or `None` for other barriers.
     pub(super) fn reshaped(&self, cut: &Cut, growing: &mut Growing) -> Result<Option<Volume>, Refusal> {
         let Some(volume) = cut.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return Ok(None) };
         let (head, size) = match cut.purpose {

@@ -1,8 +1,7 @@
-//! Snapshots and clones once they are there: what they are called, clones of snapshots, and snapshots that can be
-//! written or not be deleted. How they are taken is in `cut`.
+//! Operations on existing snapshots: naming, cloning, making writable, protecting and deleting. `cut` takes snapshots.
 //!
-//! A snapshot is a volume called `VOLUME@NAME`. As long as one is there, nobody else gets the name of its volume, or
-//! `VOLUME@monday` would be another one's.
+//! A snapshot is a volume named `VOLUME@NAME`. While it exists, its volume's name stays reserved; otherwise
+//! `VOLUME@monday` would appear to belong to another volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +24,8 @@ use crate::{
 };
 
 impl Volume {
-    /// Another volume of the same tree with the same content, as far as this head sees it.
+    /// Returns a new volume row in the same tree, with `head` as its head layer and without snapshot or schedule
+    /// attributes.
     pub(super) fn copied(&self, head: LayerId, created_wall_ms: u64) -> Self {
         Self {
             layer: head,
@@ -45,7 +45,7 @@ impl Volume {
 }
 
 impl State {
-    /// A volume that can be written at once, with what a snapshot has. Nothing is copied.
+    /// Creates a writable clone of a read-only snapshot. No data is copied.
     pub(super) fn clone_snapshot(&mut self, context: Context, clone: &proto::CloneSnapshot) -> Effect {
         let snapshot = self.named_volume(&clone.snapshot)?.clone();
         let object = format!("volume {}", snapshot.name);
@@ -77,7 +77,8 @@ impl State {
         Deed::new("volume.clone", format!("volume {}", clone.name), format!("made of {}", clone.snapshot))
     }
 
-    /// Needs no cut, because nobody wrote it before. It stays a snapshot of its volume. Said again it changes nothing.
+    /// Makes a snapshot writable; it remains a snapshot of its volume. Needs no barrier, because it had no writers.
+    /// Idempotent.
     pub(super) fn thaw_snapshot(&mut self, thaw: &proto::ThawSnapshot) -> Effect {
         let snapshot = self.named_snapshot(&thaw.snapshot)?.clone();
         if !snapshot.frozen {
@@ -108,7 +109,7 @@ impl State {
         Deed::new("snapshot.thaw", format!("volume {}", thaw.snapshot), "can be written from now on")
     }
 
-    /// From now on, and never for a shorter time than was said before.
+    /// Protects a snapshot from deletion for `for_ms` from now. Never shortens an existing protection.
     pub(super) fn protect_snapshot(&mut self, context: Context, protect: &proto::ProtectSnapshot) -> Effect {
         let snapshot = self.named_snapshot(&protect.snapshot)?;
         let (id, object) = (snapshot.id, format!("volume {}", snapshot.name));
@@ -132,7 +133,7 @@ impl State {
         Deed::new("snapshot.protect", format!("volume {}", protect.snapshot), what)
     }
 
-    /// Refuses to let a protected snapshot go: by the log's time, or by the wall clock of the leader that proposes it.
+    /// Refuses to delete a snapshot that is still protected by log time or by the proposing leader's wall clock.
     pub(super) fn not_protected(&self, context: Context, volume: &Volume) -> Result<(), Refusal> {
         let Some(protected) = volume.protected else { return Ok(()) };
         if !protected.holds(context.log_time, context.wall_time_ms) {
@@ -144,7 +145,7 @@ impl State {
         Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 
-    /// All of them, or none.
+    /// Deletes snapshots atomically: all or none.
     pub(super) fn delete_snapshots(&mut self, context: Context, delete: &proto::DeleteSnapshots) -> Effect {
         let mut snapshots: Vec<&Volume> = Vec::new();
         if delete.cut_id != 0 {
@@ -180,8 +181,8 @@ impl State {
         Err(validate::invalid(format!("volume {name}"), "it is no snapshot; those are called VOLUME@NAME"))
     }
 
-    /// Refuses what would make too many volumes. Each of `copied` becomes two; those that can be written take room of
-    /// their own.
+    /// Checks the volume count limits for one new snapshot or clone of each of `copied`. If these are writable
+    /// (`written`), also checks the pool's over-commit limit.
     pub(super) fn room_for_copies<'a>(
         &self,
         copied: impl Iterator<Item = &'a Volume> + Clone,
@@ -199,7 +200,7 @@ impl State {
             *sum = sum.saturating_add(volume.size.get());
         }
         for (tree, more) in trees {
-            // Those of open cuts count as two already.
+            // A volume in an open barrier already counts as two.
             let there: usize = self.volumes_of_tree(tree).map(|volume| 1 + usize::from(volume.cut.is_some())).sum();
             if there + more > MAX_TREE_VOLUMES {
                 let first = self.volumes_of_tree(tree).next().map_or("", |volume| volume.name.as_str());
@@ -215,28 +216,29 @@ impl State {
         Ok(())
     }
 
-    /// The whole name of a snapshot that is to be taken.
+    /// Returns the full name for a new snapshot, after checking that it is valid and free.
     pub(super) fn new_snapshot_name(&self, volume: &Volume, name: &str) -> Result<String, Refusal> {
         let whole = snapshot_name(&volume.name, name)?;
         self.is_free(&whole, None)?;
         Ok(whole)
     }
 
-    /// The name of a volume that is to be made.
+    /// Returns the name for a new volume, after checking that it is valid and free.
     pub(super) fn new_volume_name(&self, name: &str) -> Result<String, Refusal> {
         let name = validate::name("volume", name)?;
         self.is_free(&name, None)?;
         Ok(name)
     }
 
-    /// Refuses a name that another volume has, is about to get, or had while its snapshots are there. `by` wants it.
+    /// Refuses a name that is in use, reserved by an open barrier, or held by a deleted volume's snapshots. `by` is the
+    /// volume being renamed, if any.
     fn is_free(&self, name: &str, by: Option<VolumeId>) -> Result<(), Refusal> {
         let taken = self.volume_by_name(name).filter(|other| Some(other.id) != by);
         let promised = self.cuts.values().flat_map(|cut| &cut.volumes).any(|one| one.name == name);
         if taken.is_some() || promised {
             return Err(validate::exists("volume", name));
         }
-        // Who has the name has these as well.
+        // If a volume has this name, the snapshots under the name are its own and no conflict.
         if self.volume_by_name(name).is_none()
             && let Some((snapshot, _)) = self.names.below(name).next()
         {
@@ -249,7 +251,7 @@ impl State {
         Ok(())
     }
 
-    /// Its snapshots are called after it.
+    /// Renames a volume together with its snapshots.
     pub(super) fn rename_volume(&mut self, old: &str, new: &str) -> Effect {
         let volume = self.named_volume(old)?;
         let id = volume.id;
@@ -284,7 +286,7 @@ impl State {
     }
 }
 
-/// A protection that begins now.
+/// Returns a protection that starts now and lasts `for_ms`.
 pub(super) fn protection(context: Context, object: &str, for_ms: u64) -> Result<Protection, Refusal> {
     if for_ms == 0 || for_ms > MAX_PROTECTED_MS {
         let what = format!("{for_ms} ms; a snapshot can be protected for 1 to {MAX_PROTECTED_MS} ms");
@@ -294,7 +296,7 @@ pub(super) fn protection(context: Context, object: &str, for_ms: u64) -> Result<
     Ok(Protection { until, until_wall_ms: context.wall_time_ms.saturating_add(for_ms) })
 }
 
-/// `VOLUME@NAME`, checked.
+/// Builds and validates `VOLUME@NAME`.
 fn snapshot_name(volume: &str, name: &str) -> Result<String, Refusal> {
     let whole = format!("{volume}@{}", validate::name("snapshot", name)?);
     if whole.len() > MAX_SNAPSHOT_NAME_BYTES { Err(too_long(&whole)) } else { Ok(whole) }

@@ -1,4 +1,4 @@
-//! The nouns of the state. Domain types: what is on disk is in `rows`, what travels is in `pflex_proto::pb`.
+//! The domain types of the state. Their storage format is in `rows`, and their wire format in `pflex_proto::pb`.
 
 mod authority;
 mod bad_token;

@@ -1,10 +1,10 @@
-//! Schedules of snapshots: how often, and how many stay.
+//! Snapshot schedules: their interval and retention.
 
 use std::fmt;
 
 use super::Calendar;
 
-/// A policy. It has its number from the same space as cuts.
+/// The id of a snapshot schedule, from the same id space as snapshot barriers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct PolicyId(pub u64);
 
@@ -14,54 +14,54 @@ impl fmt::Display for PolicyId {
     }
 }
 
-/// A minute of log time at which a policy was due. It rises whatever is changed in between, so no two ticks have one
-/// name.
+/// The minute of log time at which a scheduled run (tick) was due. It increases even if the schedule is edited, so
+/// snapshot names never repeat.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Minute(pub u64);
 
 impl Minute {
-    /// That a moment is in.
+    /// Returns the minute that contains `now`.
     pub const fn of(now: pflex_proto::ids::LogTime) -> Self {
         Self(now.get() / 60_000)
     }
 }
 
-/// Takes snapshots of the volumes that follow it.
+/// A snapshot schedule, which periodically snapshots the volumes assigned to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// Its id.
+    /// The schedule's id.
     pub id: PolicyId,
-    /// Unique. Its snapshots are called after it.
+    /// The unique name, from which its snapshots' names are derived.
     pub name: String,
-    /// From one tick to the next.
+    /// The interval between runs.
     pub every_minutes: u32,
-    /// How many snapshots stay of each level. Every tick is of level 0, but for each so many-th, which is of the next
-    /// one.
+    /// The number of snapshots kept per retention level. Runs are at level 0, except that every `keep[n]`-th run of
+    /// level n belongs to level n + 1.
     pub keep: Vec<u32>,
-    /// The tick that ran last. None runs twice, whoever leads.
+    /// The last run. It is replicated, so that no run repeats after a leader change.
     pub last: Minute,
     /// Aligns the ticks with local time.
     pub calendar: Option<Calendar>,
 }
 
-/// The tick that took a snapshot.
+/// The scheduled run that took a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tick {
-    /// Of which policy.
+    /// The schedule.
     pub policy: PolicyId,
-    /// When it was due.
+    /// The minute at which the run was due.
     pub minute: Minute,
 }
 
 impl Policy {
-    /// The newest tick that is due, if it did not run. Those before it are left out: a snapshot of now is not one of
-    /// then.
+    /// Returns the newest due run, unless it has already happened. Missed earlier runs are skipped, because a snapshot
+    /// taken now cannot stand in for them.
     pub fn due(&self, now: Minute) -> Option<Minute> {
         let newest = Minute(now.0 - now.0 % u64::from(self.every_minutes));
         (newest > self.last).then_some(newest)
     }
 
-    /// The level of a tick.
+    /// Returns the retention level of the run at `minute`.
     pub fn level(&self, minute: Minute) -> usize {
         let (tick, mut period) = (minute.0 / u64::from(self.every_minutes), 1_u64);
         let periods = self.keep.iter().map(|keep| {

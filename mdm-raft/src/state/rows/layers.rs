@@ -1,6 +1,6 @@
-//! Rows of trees, of cuts and of policies. They share the table `snapshots`, which every release has and none has
-//! written to: a table more would keep older members from reading a snapshot of the state, also where nobody takes
-//! snapshots of volumes.
+//! The row formats of volume trees, snapshot barriers, schedules and catalog parts. They share the table `snapshots`,
+//! which older releases have but never wrote to. A new table would keep older members from reading a Raft snapshot,
+//! even in a cluster without volume snapshots.
 
 use pflex_proto::{
     ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, ProcessId, Revision, VolumeId, VtreeId},
@@ -24,14 +24,14 @@ use crate::state::{
     table::Table,
 };
 
-/// The first byte of a key says what the row is.
+/// The first byte of a key gives the kind of row.
 const TREE: u8 = 1;
 const CUT: u8 = 2;
 const POLICY: u8 = 3;
 const KNOWN: u8 = 4;
 const CATALOG: u8 = 5;
 
-/// What a row of the table is.
+/// The kinds of row in the `snapshots` table.
 pub enum LayersRow {
     /// A [`VolumeTree`].
     Tree,
@@ -46,10 +46,10 @@ pub enum LayersRow {
 }
 
 impl LayersRow {
-    /// By its key.
+    /// Returns the kind of row that `key` belongs to.
     ///
     /// # Errors
-    /// When it is none that this binary knows.
+    /// If this binary does not know the kind.
     pub fn of(key: &[u8]) -> Result<Self, RowError> {
         match key.first() {
             Some(&TREE) => Ok(Self::Tree),

@@ -1,7 +1,7 @@
-//! The event that each command leaves when it changed something: who did what to which object.
+//! Builds the audit event for each command that changed the state: who did what to which object.
 //!
-//! Tokens, samples, leaderships and sessions leave none: tokens have their own chained record, samples are one, and the
-//! others are no news.
+//! Tokens, samples, leaderships and sessions produce no events. Tokens have their own hash-chained record, samples are
+//! a record themselves, and the others are routine.
 
 mod copies;
 pub(super) mod labels;
@@ -21,18 +21,18 @@ use crate::{
     },
 };
 
-/// Transitions told one by one in an event.
+/// The maximum number of changes listed individually in an event's text.
 const LISTED: usize = 8;
 
-/// Who acts in commands that no session carries.
+/// The actor recorded for commands without a session.
 const LEADER: &str = "the leader";
 
-/// What a command was about.
+/// The content of an audit event, before it gets its revision and time.
 pub(super) struct Deed {
     pub(super) kind: &'static str,
     pub(super) object: String,
     pub(super) what: String,
-    /// In commands without a session.
+    /// The actor. Replaced by the session's name if the command has a session.
     pub(super) who: String,
     pub(super) severity: Severity,
     pub(super) parts: Vec<EventPart>,
@@ -44,7 +44,7 @@ impl Deed {
         Self { kind, object, what, who: LEADER.to_owned(), severity: Severity::Info, parts: Vec::new() }
     }
 
-    /// One deed of several, in the words of the first few; each part keeps its own.
+    /// Merges several events into one whose text lists the first `LISTED`. Each is also kept as a part.
     pub(super) fn of_several(kind: &'static str, deeds: Vec<Self>) -> Self {
         let severity = deeds.iter().map(|deed| deed.severity).max().unwrap_or(Severity::Info);
         let mut said: Vec<String> =
@@ -67,7 +67,7 @@ impl Deed {
 }
 
 impl State {
-    /// Notes what the running apply did, if it did anything.
+    /// Records the audit event of the command being applied, if it changed anything.
     pub(super) fn note_event(&mut self, context: Context, command: &Command, body: &Body) {
         if !self.has_effects() {
             return;
@@ -101,9 +101,9 @@ impl State {
         }
     }
 
-    /// What the configurations of groups became, if any changed.
+    /// Summarizes the PG configuration changes of the current command, or returns `None` if there are none.
     fn group_changes(&self) -> Option<(String, Severity)> {
-        // One that was only activated (S11) is what it was.
+        // Activation alone (S11) keeps the epoch and does not count as a change.
         let changed = self.pgs.changes().filter_map(|(_, before, now)| Some((before, now?)));
         let changed: Vec<_> = changed
             .filter(|(before, now)| before.is_none_or(|before| before.config.epoch != now.config.epoch))
@@ -148,7 +148,7 @@ impl State {
                 return None;
             }
             Body::ReconfigurePgs(_) if self.group_changes().is_none() => return None,
-            // The registration that follows the last part says it.
+            // Intermediate parts need no event; the registration after the last part records one.
             Body::ReportGroups(report) if !report.last && self.pools.changes().next().is_none() && self.reported_too_late(report).is_empty() => return None,
             Body::ReportGroups(report) => self.report_groups_deed(report),
             Body::FreezePg(freeze) => self.freeze_pg_deed(freeze),
