@@ -145,9 +145,9 @@ fn snapshots_are_called_after_their_volume_and_keep_its_name_for_it() {
     assert!(world.state.volume_by_name("w@c@b").is_some());
 
     world.ok(delete_volume("w"));
-    refused(&mut world, create_volume("w", GIB), ErrorCode::AlreadyExists, "its snapshot w@c is there");
-    refused(&mut world, rename_volume("v2", "w"), ErrorCode::AlreadyExists, "its snapshot w@c is there");
-    refused(&mut world, clone("w@c@b", "w"), ErrorCode::AlreadyExists, "its snapshot w@c is there");
+    refused(&mut world, create_volume("w", GIB), ErrorCode::AlreadyExists, "its snapshot w@c keeps the name");
+    refused(&mut world, rename_volume("v2", "w"), ErrorCode::AlreadyExists, "its snapshot w@c keeps the name");
+    refused(&mut world, clone("w@c@b", "w"), ErrorCode::AlreadyExists, "its snapshot w@c keeps the name");
     world.ok(delete_volume("w@c"));
     world.ok(delete_volume("w@c@b"));
     world.ok(create_volume("w", GIB));
