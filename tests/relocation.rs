@@ -107,20 +107,30 @@ fn a_move_goes_on_when_its_target_a_source_and_the_leader_are_killed() {
 #[test]
 fn a_move_into_a_pool_without_room_is_called_off_and_frees_what_it_took() {
     let cluster = Cluster::start();
-    let _third = add_pool(&cluster, "sync", 256 * MIB);
-    for (volume, chunks) in [("large", 256), ("small", 32)] {
+    let third = add_pool(&cluster, "sync", 256 * MIB);
+    let [mut large, mut small] = ["large", "small"].map(|volume| {
         cluster.expect(0, &format!("volume create {volume} --size 320MiB"));
         cluster.expect(0, &format!("volume map {volume} sdc1 --wait"));
-        let mut disk = kit::io::disk_of(&cluster, volume);
-        keep(&mut disk, chunks);
-        let moved = || cluster.run(&format!("volume move {volume} --pool other --wait"), &[]).status.code();
-        match volume {
-            "large" => assert_eq!(moved(), Some(4)),
-            _ => eventually("the room is back", || (moved() == Some(0)).then_some(())),
-        }
-        expect_kept(&mut disk, chunks);
-    }
-    assert!(cluster.expect(0, "event list -o json").contains("the new pool has no room"));
+        kit::io::disk_of(&cluster, volume)
+    });
+    let moved = |volume: &str| cluster.run(&format!("volume move {volume} --pool other --wait"), &[]).status.code();
+
+    // The volume fits when its move is admitted, and outgrows the pool while the pool's server is down.
+    keep(&mut large, 1);
+    drop(third);
+    cluster.expect(0, "volume move large --pool other");
+    let data = block(1).repeat(256);
+    (0..200).for_each(|chunk| large.write(WRITTEN + chunk * MIB, &data, false).expect("all is well"));
+    keep(&mut large, 200);
+    let _third = cluster.by_hand("sds3");
+    let is_cancelled = || cluster.expect(0, "event list -o json").contains("the new pool has no room");
+    eventually("the move is cancelled", || is_cancelled().then_some(()));
+    assert_eq!(moved("large"), Some(4));
+    expect_kept(&mut large, 200);
+
+    keep(&mut small, 32);
+    eventually("the room is back", || (moved("small") == Some(0)).then_some(()));
+    expect_kept(&mut small, 32);
 }
 
 fn back_up(cluster: &Cluster) -> String {
