@@ -22,20 +22,20 @@ pub(crate) struct ConfirmArgs {
     pub(crate) dry_run: bool,
 }
 
-/// Asks for confirmation, then runs `change`. Returns `None` after a successful dry run. `deed` describes the operation
+/// Asks for confirmation, then runs `change`. Returns `None` after a successful dry run. `action` describes the operation
 /// ("remove volume demo and its data"), and `name` must be typed.
 pub(crate) async fn confirmed<T>(
     session: &Session,
     args: ConfirmArgs,
-    deed: &str,
+    action: &str,
     name: &str,
     change: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
 ) -> Result<Option<T>, Failure> {
     if args.dry_run {
         dry_run(session, change).await?;
-        return confirm_to(args, deed, name).map(|_| None);
+        return confirm_to(args, action, name).map(|_| None);
     }
-    confirm_to(args, deed, name)?;
+    confirm_to(args, action, name)?;
     change(session).await.map(Some)
 }
 
@@ -58,19 +58,19 @@ pub(crate) async fn dry_run<T>(
 }
 
 /// Returns whether to go on with a change on this host. The caller has run its checks; see [`confirmed`] for the arguments.
-pub(crate) fn confirm_to(args: ConfirmArgs, deed: &str, name: &str) -> Result<bool, Failure> {
+pub(crate) fn confirm_to(args: ConfirmArgs, action: &str, name: &str) -> Result<bool, Failure> {
     if args.dry_run {
-        eprintln!("would {deed}; nothing was done");
+        eprintln!("would {action}; nothing was done");
         return Ok(false);
     }
     if args.yes {
         return Ok(true);
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Err(Failure::new(Exit::Usage, format!("to {deed} must be confirmed, and there is no terminal"))
+        return Err(Failure::new(Exit::Usage, format!("to {action} must be confirmed, and there is no terminal"))
             .remedy("give --yes"));
     }
-    eprint!("{}", escape::lines(&format!("This will {deed}. Type {name} to go on: ")));
+    eprint!("{}", escape::lines(&format!("This will {action}. Type {name} to confirm: ")));
     io::stderr().flush().map_err(|error| Failure::io("ask", error))?;
     answered(name, &mut io::stdin().lock())
 }

@@ -32,10 +32,10 @@ pub(super) async fn run(tool: &Tool, session: &Session, name: &str, args: Args) 
     let what = format!("set the copies of pool {name}");
     let before = look(session, &what, name).await?.pool.unwrap_or_default().copies;
     let confirm = ConfirmArgs { yes: confirm.yes || copies >= before, ..confirm };
-    let deed = format!("change the copies of pool {name} from {before} to {copies}");
+    let action = format!("change the copies of pool {name} from {before} to {copies}");
     let request = SetCopiesRequest { request: None, pool: name.to_owned(), copies };
     let set = async |session: &Session| change!(session, &what, AdminClient.set_copies(request));
-    if confirmed(session, confirm, &deed, name, set).await?.is_none() {
+    if confirmed(session, confirm, &action, name, set).await?.is_none() {
         return Ok(());
     }
     if copies > before {

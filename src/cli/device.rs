@@ -147,7 +147,7 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
             costs.volumes.join(", ")
         ),
     };
-    let deed = match as_it_is {
+    let action = match as_it_is {
         true => format!(
             "go on with the older files of device {id} of sds {}: what came after them is lost ({lost})",
             costs.sds
@@ -156,7 +156,7 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
     };
     let request = ResetDeviceRequest { request: None, device_id: id, dry_run: false, as_it_is };
     let reset = async |session: &Session| change!(session, &what, RecoveryClient.reset_device(request));
-    if confirmed(session, confirm, &deed, &id.to_string(), reset).await?.is_some() {
+    if confirmed(session, confirm, &action, &id.to_string(), reset).await?.is_some() {
         let becomes = if as_it_is { "serves as it is" } else { "begins anew as an empty one" };
         eprintln!("device {id} {becomes} as soon as sds {} asks, within seconds if it runs", costs.sds);
     }

@@ -131,7 +131,7 @@ async fn force_promote(
     let device_id = table.copy_of(pg, copy)?;
     let id = id(pg);
     let lost: Vec<String> = pg.in_sync.iter().map(|member| table.devices.of(member.device_id)).collect();
-    let deed = format!(
+    let action = format!(
         "promote the copy of pg {id} on {} and lose for good what only {} has; every volume of pool {} waits meanwhile",
         table.devices.of(device_id),
         lost.join(", "),
@@ -140,7 +140,7 @@ async fn force_promote(
     let (pool, index) = (pool.name.clone(), index(pg));
     let request = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
     let freeze = async |session: &Session| change!(session, &what, RecoveryClient.freeze_pg(request));
-    let Some(frozen) = confirmed(session, confirm, &deed, &id, freeze).await? else { return Ok(()) };
+    let Some(frozen) = confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
     eprintln!("pg {id} is frozen; {} volumes of pool {pool} get no new tokens until it is over", frozen.volumes.len());
     let (started, wait) = (Instant::now(), tool.options.timeout.unwrap_or(LONG));
     loop {

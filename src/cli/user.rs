@@ -147,10 +147,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Delete { name, confirm: args } => {
             page(&session, fresh, &name).await?;
-            let (what, deed) = (format!("delete user {name}"), format!("remove user {name}, with logins and keys"));
+            let (what, action) = (format!("delete user {name}"), format!("remove user {name}, with logins and keys"));
             let request = DeleteUserRequest { request: None, name: name.clone() };
             let delete = async |session: &Session| change!(session, &what, UsersClient.delete_user(request));
-            if confirmed(&session, args, &deed, &name, delete).await?.is_some() {
+            if confirmed(&session, args, &action, &name, delete).await?.is_some() {
                 eprintln!("user {name} is deleted");
             }
             Ok(())

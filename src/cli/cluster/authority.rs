@@ -66,10 +66,10 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Drop { generation, force, confirm: args } => {
             let name = format!("authority {generation}");
-            let (what, deed) = (format!("drop {name}"), format!("trust {name} no longer"));
+            let (what, action) = (format!("drop {name}"), format!("trust {name} no longer"));
             let request = DropAuthorityRequest { request: None, generation, force };
             let remove = async |session: &Session| change!(session, &what, JoiningClient.drop_authority(request));
-            if confirmed(&session, args, &deed, &generation.to_string(), remove).await?.is_some() {
+            if confirmed(&session, args, &action, &generation.to_string(), remove).await?.is_some() {
                 eprintln!("{name} is trusted no more");
             }
             Ok(())

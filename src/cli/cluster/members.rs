@@ -89,11 +89,11 @@ pub(super) async fn remove(tool: &Tool, remove: RemoveNodeRequest, args: Confirm
             .remedy("`pflex cluster status` shows those there are"));
     }
     let (name, left) = (format!("mdm{}", remove.id), status.members.len() - 1);
-    let deed = format!("remove {name} for good and leave {left} members");
+    let action = format!("remove {name} for good and leave {left} members");
     if args.dry_run {
         change.check(&tool.session()?).await?;
     }
-    if !confirm_to(args, &deed, &name)? {
+    if !confirm_to(args, &action, &name)? {
         return Ok(());
     }
     run(tool, change, false).await

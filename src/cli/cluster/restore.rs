@@ -38,11 +38,11 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
         return tool.print(&Document::One(record(backup, &checked)));
     }
     let cluster = file.resolved.cluster().to_string();
-    let deed = format!(
+    let action = format!(
         "restore cluster {cluster} from revision {}, and give up later changes of users, schedules, labels and settings",
         checked.head.revision
     );
-    if !confirm_to(args, &deed, &cluster)? {
+    if !confirm_to(args, &action, &cluster)? {
         return Ok(());
     }
     let restored = daemon::restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
@@ -113,14 +113,14 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
 pub(super) async fn end_recovery(tool: &Tool, without: Vec<String>, args: ConfirmArgs) -> Result<(), Failure> {
     let session = tool.session()?;
     let (what, names) = ("end the recovery", without.join(", "));
-    let deed = match without.as_slice() {
+    let action = match without.as_slice() {
         [] => what.to_owned(),
         _ => format!("{what} and give up what only {names} knew or holds"),
     };
     let args = ConfirmArgs { yes: args.yes || without.is_empty(), ..args };
     let request = EndRecoveryRequest { request: None, without };
     let end = async |session: &Session| change!(session, what, ClusterClient.end_recovery(request));
-    let Some(reply) = confirmed(&session, args, &deed, &names, end).await? else { return Ok(()) };
+    let Some(reply) = confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
     eprintln!("the recovery is over; placement groups may be served");
     // The recovery has ended even if the status cannot be read.
     let reasons =

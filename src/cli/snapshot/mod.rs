@@ -251,12 +251,12 @@ async fn restore(args: RestoreArgs, tool: &Tool, session: &Session) -> Result<()
         return undelete::run(tool, session, found, confirm).await;
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
-    let deed = format!("replace the content of volume {target} by that of {snapshot}");
+    let action = format!("replace the content of volume {target} by that of {snapshot}");
     let what = format!("restore snapshot {snapshot}");
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
     let restore = async |session: &Session| change!(session, &what, SnapshotsClient.restore(request));
-    let Some(reply) = confirmed(&patient(tool, session), confirm, &deed, &target, restore).await? else {
+    let Some(reply) = confirmed(&patient(tool, session), confirm, &action, &target, restore).await? else {
         return Ok(());
     };
     print_restored(tool, &reply.volume.unwrap_or_default(), found, reply.safety_snapshot)

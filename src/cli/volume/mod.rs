@@ -325,11 +325,11 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Unmap { volume, sdc, wait, yes } => unmap::run(tool, &session, volume, sdc, (wait, yes)).await,
         Verb::Delete { name, confirm: args } => {
             let volume = find(&session, Freshness::Linearizable, "delete", &name).await?;
-            let deed = format!("remove volume {name} ({}) and its data", format_size(volume.size_bytes));
+            let action = format!("remove volume {name} ({}) and its data", format_size(volume.size_bytes));
             let (what, request) =
                 (format!("delete volume {name}"), DeleteRequest { request: None, name: name.clone() });
             let delete = async |session: &Session| change!(session, &what, AdminClient.delete_volume(request));
-            if confirmed(&session, args, &deed, &name, delete).await?.is_some() {
+            if confirmed(&session, args, &action, &name, delete).await?.is_some() {
                 eprintln!("volume {name} is deleted");
                 if snapshot::list(&session, Freshness::Linearizable, &name, None)
                     .await
@@ -363,15 +363,15 @@ async fn resize(
     let (old, new) = (format_size(before), format_size(size));
     let what = format!("resize volume {name}");
     let volume = if size < before {
-        let deed = format!("remove everything behind {new} of volume {name} ({old})");
+        let action = format!("shrink volume {name} from {old} to {new} and discard the data beyond the new size");
         let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size, discard_data };
         let shrink = async |session: &Session| change!(session, &what, SnapshotsClient.shrink(request));
-        confirmed(&snapshot::patient(tool, session), args, &deed, &name, shrink).await?
+        confirmed(&snapshot::patient(tool, session), args, &action, &name, shrink).await?
     } else {
-        let deed = format!("resize volume {name} from {old} to {new}");
+        let action = format!("resize volume {name} from {old} to {new}");
         let request = ResizeVolumeRequest { request: None, name: name.clone(), size_bytes: size };
         let grow = async |session: &Session| change!(session, &what, AdminClient.resize_volume(request));
-        confirmed(session, ConfirmArgs { yes: true, ..args }, &deed, &name, grow).await?
+        confirmed(session, ConfirmArgs { yes: true, ..args }, &action, &name, grow).await?
     };
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
