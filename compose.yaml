@@ -70,7 +70,7 @@ services:
     healthcheck: { test: [CMD, pflex-container, probe, "5000"], interval: 5s, start_period: 2m }
     ports: ["127.0.0.1:5000:5000"]
     volumes: ["console:/var/lib/pflex", "join:/var/lib/pflex-join:ro"]
-  # Invites the others with the first MDM's certificate, makes the volume `demo`, and ends.
+  # Creates join tokens with the first MDM's certificate, creates the volume `demo`, and exits.
   populate:
     <<: *pflex
     restart: on-failure

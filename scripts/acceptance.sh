@@ -104,7 +104,7 @@ check_device() {
   sleep "$kill_at"
   failing_disk_fail
   load_judged 1000
-  grep -q "out of service" "$cluster_dir/sds1/log" || fail "nothing failed: the disk had nothing to do"
+  grep -q "the device is down until it is reopened" "$cluster_dir/sds1/log" || fail "nothing failed: the disk had nothing to do"
   "$pflex" down --dir "$cluster_dir" >/dev/null 2>&1 || true
   failing_disk_end
   trap 'cluster_end $?' EXIT

@@ -281,7 +281,7 @@ def rotate_keys():
     """may: nothing"""
     done = pflex("cluster", "rotate-secret", check=False)
     # The one before takes until its last token has expired.
-    if done.returncode and "under way" not in done.stderr:
+    if done.returncode and "in progress" not in done.stderr:
         raise Wrong(done.stderr)
     done = pflex("cluster", "authority", "rotate", check=False)
     # Four are trusted at a time, and one that signed is needed for two hours.

@@ -97,7 +97,7 @@ impl Session {
         session
     }
 
-    /// Sent with every call of the macros below.
+    /// Returns the trace context that `ask!` and `change!` attach to every call.
     pub(crate) const fn trace(&self) -> Trace {
         self.trace
     }
@@ -118,7 +118,7 @@ impl Session {
         Self { is_dry_run: true, ..self.clone() }
     }
 
-    /// What precedes the path of each method.
+    /// Returns the URI prefix of every gRPC method.
     pub(crate) fn origin(&self) -> Uri {
         Uri::from_static(if self.is_dry_run { dry_run::PREFIX } else { "/" })
     }
@@ -181,7 +181,7 @@ impl Session {
         F: Fn(Connection) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut last = Status::unavailable("no member answered");
+        let mut last = Status::unavailable("no MDM answered");
         let members = self.mdm.members().len();
         let mut silent = false;
         // A second round with more time, for a long list.
@@ -238,15 +238,18 @@ impl Session {
                 Exit::Unreachable,
                 format!("{what}: no MDM leader among {members} within {waited}{assurance}"),
             )
-            .remedy("a majority of the MDMs must run; `pflex cluster status --stale` shows what one of them knows")
+            .remedy("start a majority of the MDMs; `pflex cluster status --stale` shows their last known state")
             .cause(error),
             MdmError::Unknown { ref last, .. } => {
                 // Distinguish a timeout from an MDM that answered "no quorum".
                 let silent = matches!(last.code(), Code::DeadlineExceeded | Code::Cancelled);
                 let exit = if silent { Exit::TimedOut } else { Exit::Unreachable };
-                Failure::new(exit, format!("{what}: no answer within {waited}; it may have happened or not"))
-                    .remedy("look with the `list` command, then run it again")
-                    .cause(error)
+                Failure::new(
+                    exit,
+                    format!("{what}: no answer within {waited}; the change may or may not have been applied"),
+                )
+                .remedy("check with the matching `list` command before you retry")
+                .cause(error)
             }
         }
     }

@@ -11,13 +11,13 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// Flags of each command that destroys something.
+/// Flags of destructive commands.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub(crate) struct ConfirmArgs {
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     pub(crate) yes: bool,
-    /// Run all checks, say what would happen, and do nothing.
+    /// Run all checks and show what would happen, without changing anything.
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
@@ -67,8 +67,11 @@ pub(crate) fn confirm_to(args: ConfirmArgs, action: &str, name: &str) -> Result<
         return Ok(true);
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Err(Failure::new(Exit::Usage, format!("to {action} must be confirmed, and there is no terminal"))
-            .remedy("give --yes"));
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("confirmation is required to {action}, but there is no terminal"),
+        )
+        .remedy("confirm with --yes"));
     }
     eprint!("{}", escape::lines(&format!("This will {action}. Type {name} to confirm: ")));
     io::stderr().flush().map_err(|error| Failure::io("ask", error))?;
@@ -90,7 +93,7 @@ fn answered(name: &str, input: &mut impl BufRead) -> Result<bool, Failure> {
     if line.trim() == name {
         return Ok(true);
     }
-    Err(Failure::new(Exit::Failed, format!("{name} was not typed; nothing was done")))
+    Err(Failure::new(Exit::Failed, format!("the confirmation does not match {name}; nothing was done")))
 }
 
 #[cfg(test)]

@@ -76,8 +76,8 @@ fn address_of(mdm: &[Endpoint]) -> Result<String, Failure> {
     let file = context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     let said = file.console_of(mdm).map(ToOwned::to_owned);
     said.or_else(|| local::console_of(mdm).map(|endpoint| format!("http://{endpoint}"))).ok_or_else(|| {
-        let remedy = format!("give --console https://HOST, set {VARIABLE}, or write `console` into the context");
-        Failure::new(Exit::Usage, "nobody knows where this cluster's console is").remedy(remedy)
+        let remedy = format!("give --console https://HOST, set {VARIABLE}, or add `console` to the context");
+        Failure::new(Exit::Usage, "the address of this cluster's console is unknown").remedy(remedy)
     })
 }
 
@@ -87,7 +87,7 @@ fn failure(what: &str, error: CallError) -> Failure {
         CallError::Address(_) => (Exit::Usage, None),
         CallError::Refused { status, .. } => match status {
             400 => (Exit::Usage, None),
-            401 => (Exit::NotAllowed, Some("log in with `pflex login`, or set PFLEX_TOKEN to a key of the cluster")),
+            401 => (Exit::NotAllowed, Some("log in with `pflex login`, or set PFLEX_TOKEN to an API key")),
             403 => (Exit::NotAllowed, None),
             404 => (Exit::NotFound, None),
             409 | 429 => (Exit::Conflict, None),
@@ -95,7 +95,9 @@ fn failure(what: &str, error: CallError) -> Failure {
             _ => (Exit::Failed, None),
         },
         CallError::TimedOut(_) => (Exit::TimedOut, Some("give a longer --timeout")),
-        CallError::Unreachable { .. } => (Exit::Unreachable, Some("`pflex up` starts the one on this host")),
+        CallError::Unreachable { .. } => {
+            (Exit::Unreachable, Some("check that the console is running; for a local cluster, run `pflex up`"))
+        }
         CallError::Certificate { .. } => (
             Exit::Unreachable,
             Some("use an address that the certificate names, and give its CA by PFLEX_TLS or SSL_CERT_FILE"),

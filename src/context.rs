@@ -30,7 +30,7 @@ pub(crate) const LOCAL: &str = "local";
 
 const ADVICE: &str = "give --mdm HOST:PORT,..., set PFLEX_MDM, or start a local cluster with `pflex up`";
 
-/// The context file as it stands on disk.
+/// The context file's on-disk format.
 #[derive(Serialize, Deserialize, Clone, Default, Debug, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ContextFile {
@@ -59,7 +59,7 @@ pub(crate) struct Wishes {
     pub(crate) context: Option<String>,
 }
 
-/// Finds the MDMs. `variable` looks into the environment; `load` reads the context file, only if nothing else decides.
+/// Resolves the MDM addresses. `variable` reads the environment; `load` reads the context file, only if needed.
 pub(crate) fn resolve(
     flags: &Wishes,
     variable: impl Fn(&str) -> Option<String>,
@@ -81,7 +81,7 @@ pub(crate) fn resolve(
     let file = load()?;
     match &file.current {
         Some(name) => file.members(name),
-        None => Err(Failure::new(Exit::Usage, "no cluster to speak to").remedy(file.advice())),
+        None => Err(Failure::new(Exit::Usage, "no cluster is selected").remedy(file.advice())),
     }
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn chosen(
     let current = file.current.as_deref()?;
     let others = file.names(|name, mdm| name != current && Some(mdm) != file.mdm(current));
     (!others.is_empty())
-        .then(|| format!("the current context is {current}; --context takes also {}", others.join(", ")))
+        .then(|| format!("the current context is {current}; others for --context: {}", others.join(", ")))
 }
 
 /// Parses `HOST:PORT,HOST:PORT,...`; `source` names its origin in errors.
@@ -134,12 +134,12 @@ pub(crate) fn parse_members(list: &str, source: &str) -> Result<Vec<Endpoint>, F
     }
 }
 
-/// Where the context file is.
+/// Returns the path of the context file.
 pub(crate) fn path() -> Result<PathBuf, Failure> {
     xdg_dir("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("pflex/config.toml"))
 }
 
-/// A directory of the XDG base directory specification; a relative value counts as absent, as it demands.
+/// Returns an XDG base directory. A relative value is ignored, as the specification requires.
 pub(crate) fn xdg_dir(variable: &str, below_home: &str) -> Result<PathBuf, Failure> {
     let absolute = |value: std::ffi::OsString| Some(PathBuf::from(value)).filter(|path| path.is_absolute());
     env::var_os(variable)
@@ -158,7 +158,7 @@ impl ContextFile {
             .unwrap_or_default();
         let damaged = |why: String| {
             Failure::new(Exit::Usage, format!("context file {}: {why}", path.display()))
-                .remedy("mend it, remove it, or give --mdm")
+                .remedy("fix it, remove it, or give --mdm")
         };
         let text = crate::text_file::decode(&bytes).map_err(damaged)?;
         toml::from_str(&text).map_err(|error| damaged(error.message().to_owned()))
@@ -182,12 +182,12 @@ impl ContextFile {
 
     /// Replaces the file atomically.
     fn save(&self, path: &Path) -> Result<(), Failure> {
-        let text = toml::to_string(self).expect("the types of this file are those of TOML");
+        let text = toml::to_string(self).expect("the context file serializes to TOML");
         durable::replace(path, text.as_bytes())
             .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))
     }
 
-    /// Adds a context, or gives it other MDMs.
+    /// Adds a context, or replaces its MDMs.
     pub(crate) fn insert(&mut self, name: &str, mdm: Vec<Endpoint>) {
         let (tls, console) = self.contexts.remove(name).map_or((None, None), |context| (context.tls, context.console));
         self.contexts.insert(name.to_owned(), Context { mdm, tls, console });
@@ -224,13 +224,13 @@ impl ContextFile {
         known.find_map(|context| context.tls.clone())
     }
 
-    /// Where the console of the cluster with these MDMs is, if a context says it.
+    /// Returns the console address that a context sets for the cluster with these MDMs.
     pub(crate) fn console_of(&self, mdm: &[Endpoint]) -> Option<&str> {
         let mut contexts = self.contexts.values().filter(|context| context.mdm.iter().any(|one| mdm.contains(one)));
         contexts.find_map(|context| context.console.as_deref())
     }
 
-    /// Adds or replaces a context and makes it the current one. Returns the one that was current, if another.
+    /// Adds or replaces a context and makes it current. Returns the previous current context, if different.
     pub(crate) fn set(&mut self, name: &str, mdm: Vec<Endpoint>) -> Option<String> {
         self.insert(name, mdm);
         self.current.replace(name.to_owned()).filter(|before| before != name)
@@ -267,7 +267,7 @@ impl ContextFile {
     fn advice(&self) -> String {
         match self.names(|_, _| true).as_slice() {
             [] => ADVICE.to_owned(),
-            names => format!("give --context, which takes {}, or --mdm HOST:PORT,...", names.join(", ")),
+            names => format!("give --context (one of {}) or --mdm HOST:PORT,...", names.join(", ")),
         }
     }
 }
@@ -345,8 +345,8 @@ mod tests {
         file.retain(|name, _| name != LOCAL);
         let refused = resolve(&Wishes::default(), |_| None, || Ok(file.clone())).unwrap_err();
         assert_eq!(refused.exit(), Exit::Usage);
-        assert!(refused.to_string().contains("--context, which takes prod"), "{refused}");
-        assert!(file.members(LOCAL).unwrap_err().to_string().contains("which takes prod"));
+        assert!(refused.to_string().contains("--context (one of prod)"), "{refused}");
+        assert!(file.members(LOCAL).unwrap_err().to_string().contains("one of prod"));
     }
 
     #[test]
@@ -356,10 +356,10 @@ mod tests {
                 |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
             chosen(&Wishes::default(), variable, || Ok(file))
         };
-        assert_eq!(told(file(), &[]).unwrap(), "the current context is local; --context takes also prod");
+        assert_eq!(told(file(), &[]).unwrap(), "the current context is local; others for --context: prod");
         assert_eq!(told(file(), &[("PFLEX_MDM", "e:1")]), None);
         let mut alone = file();
-        // Another name of the same cluster is no other cluster.
+        // An alias of the same cluster does not count as another cluster.
         alone.insert("prod", members("l:1,l:2"));
         assert_eq!(told(alone, &[]), None);
     }

@@ -1,7 +1,7 @@
-//! The one error type of the binary: an exit status, one line for people, and the cause for `-v`.
+//! The binary's error type: an exit status, a one-line message, and the cause for `-v`.
 //!
-//! The line says what was tried on which object, why it failed and what to do. Scripts read the exit status only, so each
-//! failure decides on one where it is made; nothing maps texts to statuses afterwards.
+//! The message names the action and object, the cause and the remedy. Scripts rely only on the exit status, so each
+//! failure sets it at creation; it is never derived from the text.
 
 use std::{error::Error, fmt, io};
 
@@ -13,11 +13,11 @@ use tonic::{Code, Status};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum Exit {
-    /// Everything asked for was done.
+    /// Success.
     Done = 0,
-    /// It failed for a reason that has no status of its own.
+    /// A failure with no more specific status.
     Failed = 1,
-    /// The command line or a value on it is wrong; nothing was tried.
+    /// Invalid command line or value; nothing was attempted.
     Usage = 2,
     /// An object that was named does not exist.
     NotFound = 3,
@@ -27,13 +27,13 @@ pub(crate) enum Exit {
     NotAllowed = 5,
     /// No MDM answered, or there is no leader.
     Unreachable = 6,
-    /// The time given by `--timeout` is over; a change that was asked for may have happened.
+    /// `--timeout` expired; a requested change may have been applied.
     TimedOut = 7,
     /// `status --check` found the cluster degraded.
     Degraded = 8,
 }
 
-/// Why a command ended without doing what it was asked to.
+/// A command's failure.
 #[derive(Debug)]
 pub(crate) struct Failure {
     exit: Exit,
@@ -71,7 +71,7 @@ impl Failure {
         self
     }
 
-    /// An operating-system error. The system's reason stands in the line itself: without it the line explains nothing.
+    /// Converts an OS error. Its reason is part of the message, not only of the `-v` cause chain.
     pub(crate) fn io(what: impl fmt::Display, error: io::Error) -> Self {
         let (exit, remedy) = match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -141,7 +141,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// "create volume demo" and "volume demo: no space" need not name the volume twice.
+/// Strips the object from `why` if `what` already names it, as in "create volume demo" and "volume demo: no space".
 fn unrepeated<'a>(what: &str, why: &'a str) -> &'a str {
     match why.split_once(": ") {
         Some((object, rest)) if what.ends_with(object) => rest,
@@ -153,25 +153,29 @@ fn unrepeated<'a>(what: &str, why: &'a str) -> &'a str {
 fn by_reason(reason: Reason) -> (Exit, Option<&'static str>) {
     match reason {
         Reason::NotLeader | Reason::NoQuorum | Reason::Behind | Reason::Removed => {
-            (Exit::Unreachable, Some("a majority of the MDMs must run; `pflex cluster status --stale` shows them"))
+            (Exit::Unreachable, Some("start a majority of the MDMs; `pflex cluster status --stale` shows their state"))
         }
         Reason::UnknownOutcome => {
-            (Exit::Unreachable, Some("it may have happened or not: look with `list`, then run it again"))
+            (Exit::Unreachable, Some("the change may or may not have been applied; check with `list` before you retry"))
         }
         Reason::SessionExpired | Reason::OutcomeForgotten => {
-            (Exit::Failed, Some("whether it happened is unknown: look with `list`, then run it again"))
+            (Exit::Failed, Some("the outcome is unknown; check with `list` before you retry"))
         }
-        Reason::NotFound => (Exit::NotFound, Some("the `list` command of its kind shows what exists")),
+        Reason::NotFound => (Exit::NotFound, Some("the matching `list` command shows what exists")),
         Reason::AlreadyExists => (Exit::Conflict, Some("choose another name")),
         Reason::InUse | Reason::ReportFirst | Reason::Precondition | Reason::NoCapacity => (Exit::Conflict, None),
-        Reason::StaleEpoch => (Exit::Conflict, Some("something else changed it meanwhile: run it again")),
-        Reason::LimitReached => (Exit::Conflict, Some("remove what is not needed any more")),
-        Reason::OlderGeneration => {
-            (Exit::Conflict, Some("that MDM is of before a restore: stop it, and name the restored ones with --mdm"))
-        }
+        Reason::StaleEpoch => (Exit::Conflict, Some("it was changed concurrently; run the command again")),
+        Reason::LimitReached => (Exit::Conflict, Some("remove objects that are no longer needed")),
+        Reason::OlderGeneration => (
+            Exit::Conflict,
+            Some("that MDM predates a cluster restore; stop it, and select the restored MDMs with --mdm"),
+        ),
         Reason::OlderHistory => (
             Exit::Conflict,
-            Some("that MDM's files are older than the cluster: put the right ones back, or restore from a backup"),
+            Some(
+                "that MDM's data is older than the cluster's; put its current data directory back, or restore from \
+                 a backup",
+            ),
         ),
         Reason::WrongCluster => (Exit::Conflict, Some("check --mdm, PFLEX_MDM and the current context")),
         Reason::Invalid => (Exit::Usage, None),
@@ -179,7 +183,7 @@ fn by_reason(reason: Reason) -> (Exit, Option<&'static str>) {
         Reason::DeadlinePassed => (Exit::TimedOut, Some("nothing was changed; give a longer --timeout")),
         Reason::Overloaded => (Exit::Failed, Some("try again in a moment")),
         Reason::Compacted => (Exit::Failed, Some("run it again")),
-        Reason::Internal => (Exit::Failed, Some("the MDM's log says more")),
+        Reason::Internal => (Exit::Failed, Some("see the MDM's log for details")),
     }
 }
 
@@ -193,23 +197,23 @@ fn by_code(code: Code) -> (Exit, Option<&'static str>) {
             (Exit::Conflict, None)
         }
         Code::PermissionDenied | Code::Unauthenticated => (Exit::NotAllowed, None),
-        Code::Unavailable => (Exit::Unreachable, Some("check that the MDMs run and that --mdm names them")),
+        Code::Unavailable => (Exit::Unreachable, Some("check that the MDMs are running and that --mdm lists them")),
         // The transport reports a deadline of its own as a cancellation.
         Code::DeadlineExceeded | Code::Cancelled => {
-            (Exit::TimedOut, Some("a change may have happened: look with `list`, or give a longer --timeout"))
+            (Exit::TimedOut, Some("a change may have been applied; check with `list`, or give a longer --timeout"))
         }
-        Code::Unimplemented => (Exit::Failed, Some("the MDM is of another version than this command")),
+        Code::Unimplemented => (Exit::Failed, Some("the MDM runs a different release than this command")),
         Code::Unknown | Code::Internal | Code::DataLoss => (Exit::Failed, None),
     }
 }
 
-/// The system's text without "(os error 28)", which says nothing to a person.
+/// Returns the OS error's text without the "(os error 28)" suffix.
 fn plain(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_lowercase()
 }
 
-/// Messages from elsewhere may have line breaks; an error is one line.
+/// Joins a multi-line message into one line.
 pub(crate) fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -265,10 +269,7 @@ mod tests {
     #[test]
     fn a_failure_is_one_line_and_keeps_its_causes_for_later() {
         let failure = Failure::status("create volume demo", status::status(Reason::NotFound, "no pool\nx"));
-        assert_eq!(
-            failure.to_string(),
-            "create volume demo: no pool x; the `list` command of its kind shows what exists"
-        );
+        assert_eq!(failure.to_string(), "create volume demo: no pool x; the matching `list` command shows what exists");
         assert_eq!(failure.chain().len(), 1);
     }
 

@@ -81,7 +81,7 @@ pub(crate) async fn token(mdm: &MdmClient, patience: Patience) -> Result<Option<
             .map_err(|error| Failure::new(Exit::Usage, format!("{VARIABLE}: {error}")))?;
         return Ok(Some(key));
     }
-    // Without a home there is no login, and none may be needed.
+    // Without a home directory there is no saved login, and the command may not need one.
     let Ok(members) = path().map(|_| mdm.members()) else { return Ok(None) };
     let Some(login) = find(&members)? else { return Ok(None) };
     match renew(mdm, patience, &login).await {
@@ -93,7 +93,7 @@ pub(crate) async fn token(mdm: &MdmClient, patience: Patience) -> Result<Option<
         // Continue without a token; if one is needed, the command's error says how to log in.
         Renewed::Ended => {
             forget(&members)?;
-            eprintln!("the login of {} has ended", login.user);
+            eprintln!("the login of {} has expired or was revoked", login.user);
             Ok(None)
         }
         // If renewal failed, the command itself will report the cause.
@@ -140,7 +140,7 @@ pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
     if login.is_none() {
         login = Some(open_for_console(session, members.clone()).await?);
     }
-    let login = login.expect("it was opened if there was none");
+    let login = login.expect("a missing login was created above");
     forget_for_console(&members)?;
     let mut file = load()?;
     file.console.push(login.clone());
@@ -166,11 +166,11 @@ pub(crate) fn forget_for_console(mdm: &[Endpoint]) -> Result<(), Failure> {
 }
 
 fn parsed(login: &Login) -> Result<Bearer, Failure> {
-    let damaged = |error| Failure::new(Exit::Failed, format!("the login for the console: {error}"));
+    let damaged = |error| Failure::new(Exit::Failed, format!("the saved console login is invalid: {error}"));
     login.access_token.parse().map_err(damaged)
 }
 
-/// The login for one of these MDMs.
+/// Returns the saved login for any of these MDMs.
 pub(crate) fn find(mdm: &[Endpoint]) -> Result<Option<Login>, Failure> {
     Ok(load()?.logins.into_iter().find(|login| login.is_of(mdm)))
 }
@@ -219,6 +219,6 @@ fn save(file: &File) -> Result<(), Failure> {
     if let Some(parent) = path.parent() {
         durable::create_dir(parent).map_err(io)?;
     }
-    let text = toml::to_string(file).expect("the types of this file are those of TOML");
+    let text = toml::to_string(file).expect("the logins serialize to TOML");
     durable::replace_private(&path, text.as_bytes()).map_err(io)
 }

@@ -30,8 +30,8 @@ mod units;
 
 use std::process::ExitCode;
 
-/// For the daemons, which allocate and free small messages on many threads all the time. What stays free for ten seconds goes
-/// back to the system.
+/// The daemons constantly allocate and free small messages on many threads. jemalloc returns memory to the OS after it
+/// has been free for ten seconds.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

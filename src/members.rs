@@ -37,7 +37,7 @@ pub(crate) struct Members {
 }
 
 impl Heard {
-    /// `named` first, then the others of the same cluster.
+    /// Returns `named`, followed by the other cached MDMs of the same cluster.
     fn complete(&self, named: Vec<Endpoint>) -> Members {
         let known = self.clusters.iter().find(|cluster| cluster.mdm.iter().any(|member| named.contains(member)));
         let others = known.into_iter().flat_map(|cluster| &cluster.mdm).filter(|member| !named.contains(member));
@@ -67,7 +67,7 @@ fn load() -> Heard {
 }
 
 fn save(heard: &Heard) {
-    let text = toml::to_string(heard).expect("the types of this file are those of TOML");
+    let text = toml::to_string(heard).expect("the cache serializes to TOML");
     if let Some(path) = path().filter(|path| path.parent().is_some_and(std::path::Path::exists)) {
         // Best effort: without the cache, the next command uses only its context.
         let _ = durable::replace(&path, text.as_bytes());

@@ -1,5 +1,5 @@
-//! Passwords from people: typed at a terminal that does not show them, or a line of stdin. Never an argument, which every
-//! user of the host could read.
+//! Reads passwords from a terminal with echo off, or from stdin. Never from arguments, which every user of the host can
+//! see.
 
 use std::{
     io::{self, BufRead, IsTerminal as _, Read as _, Write as _},
@@ -16,10 +16,10 @@ use crate::{
 /// Bounds the read, in case a disk is redirected to stdin by mistake.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
-/// How a password is given.
+/// Flags that select where a password is read from.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub(crate) struct PasswordArgs {
-    /// Take the password from a line of stdin.
+    /// Read the password from one line of stdin.
     #[arg(long)]
     pub(crate) password_stdin: bool,
 }
@@ -36,10 +36,10 @@ impl PasswordArgs {
             return line();
         }
         let password = typed(&format!("New password of {of}: "))?;
-        if typed("Once more: ")? == password {
+        if typed("Repeat the password: ")? == password {
             return Ok(password);
         }
-        Err(Failure::new(Exit::Usage, "the two passwords differ; nothing was done"))
+        Err(Failure::new(Exit::Usage, "the passwords do not match; nothing was done"))
     }
 }
 
@@ -86,13 +86,12 @@ impl Lines {
 fn typed(prompt: &str) -> Result<String, Failure> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        return Err(
-            Failure::new(Exit::Usage, "there is no terminal to type a password at").remedy("give --password-stdin")
-        );
+        return Err(Failure::new(Exit::Usage, "cannot prompt for a password without a terminal")
+            .remedy("give --password-stdin"));
     }
     eprint!("{prompt}");
     io::stderr().flush().map_err(|error| Failure::io("ask for the password", error))?;
-    let terminal = |error: rustix::io::Errno| Failure::io("hide what is typed", error.into());
+    let terminal = |error: rustix::io::Errno| Failure::io("turn off terminal echo", error.into());
     let shown = tcgetattr(&stdin).map_err(terminal)?;
     let mut hidden = shown.clone();
     hidden.local_modes.remove(LocalModes::ECHO);

@@ -1,8 +1,8 @@
 //! Probes an SDS or SDC directly at its management port.
 //!
-//! The MDM's view describes the incarnation it last heard from, and it takes up to 3 s to notice a death. A probe has
-//! no such delay: only this process can hold the port, and it serves statistics only after registering, so a reply
-//! proves that the MDM knows this incarnation.
+//! The MDM knows only the incarnation that last sent a heartbeat, and takes up to 3 s to detect a crash. A probe has no
+//! such delay: only this process can hold the port, and it serves statistics only after registering, so a reply proves
+//! that the MDM knows this incarnation.
 
 use std::{io, time::Duration};
 
@@ -58,7 +58,7 @@ pub(crate) async fn for_table<T, A: Future<Output = Answer<T>>>(
     };
     match probe(endpoint, TABLE_LIMIT).await {
         Answer::Serves(stats) => return Some(stats),
-        Answer::Nobody => eprintln!("{who}: nobody listens at its management port {management}"),
+        Answer::Nobody => eprintln!("{who} is down: its management port {management} refuses connections"),
         Answer::Silent | Answer::Unreachable => eprintln!("{who}: no answer from its management port {management}"),
     }
     None

@@ -1,7 +1,7 @@
-//! `--mdm` and `--context`: which cluster. They may stand before the noun or anywhere after it.
+//! The cluster selection flags `--mdm` and `--context`, accepted before the noun or anywhere after it.
 //!
-//! Clap has no option that is global but absent from one command, and `up --mdm 3` means another thing; so the pair
-//! exists twice, at the top and, global from there on, in each noun.
+//! `up --mdm 3` has another meaning, and clap cannot exclude one command from a global option. So the flags are defined
+//! twice: at the top level, and as globals within each noun.
 
 use std::path::PathBuf;
 
@@ -17,19 +17,19 @@ use crate::{
 /// hosts require TLS.
 const TLS: &str = "PFLEX_TLS";
 
-/// The pair inside a noun.
+/// The cluster selection flags after the noun.
 #[derive(clap::Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Which cluster")]
+#[command(next_help_heading = "Cluster selection")]
 pub(crate) struct Target {
-    /// The MDMs, as HOST:PORT,HOST:PORT,... [variable: PFLEX_MDM; default: those of the context].
+    /// MDM addresses, as HOST:PORT,HOST:PORT,... [variable: PFLEX_MDM; default: from the context].
     #[arg(long, global = true, value_name = "HOST:PORT,...")]
     pub(crate) mdm: Option<String>,
-    /// A context of ~/.config/pflex/config.toml [variable: PFLEX_CONTEXT; default: the current one].
+    /// A context from ~/.config/pflex/config.toml [variable: PFLEX_CONTEXT; default: the current one].
     #[arg(long, global = true, value_name = "NAME", conflicts_with = "mdm")]
     pub(crate) context: Option<String>,
 }
 
-/// The pair before the noun.
+/// The cluster selection flags before the noun.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct TopTarget {
     #[arg(id = "top_mdm", long = "mdm", hide = true, value_name = "HOST:PORT,...")]
@@ -68,13 +68,13 @@ impl Target {
         pem.map_err(|error| Failure::io(format!("read {}", path.display()), error))
     }
 
-    /// What names the directory with the CA certificate, and that directory.
+    /// Returns the source of the CA directory setting, and the directory.
     fn tls_dir(&self) -> Option<(&'static str, PathBuf)> {
         let named = variable(TLS).filter(|dir| !dir.is_empty()).map(|dir| (TLS, PathBuf::from(dir)));
         named.or_else(|| Some(("context file", context::tls(&self.wishes(), variable, load)?)))
     }
 
-    /// See [`context::chosen`].
+    /// Returns a hint that names the current context and its alternatives, if there are any.
     pub(crate) fn chosen(&self) -> Option<String> {
         context::chosen(&self.wishes(), variable, load)
     }

@@ -1,4 +1,4 @@
-//! [`pflex_common::text_file`] with the errors of the command line.
+//! Wraps [`pflex_common::text_file`], converting its errors to command-line failures.
 
 use std::{io, path::Path};
 
@@ -13,7 +13,8 @@ pub(crate) fn read(what: &str, path: &Path) -> Result<String, Failure> {
     Ok(text.to_string())
 }
 
-/// A secret that is given as itself, or so that it appears in no process list: as `file:PATH`, or as `-` for standard input.
+/// Reads a secret given literally, as `file:PATH`, or as `-` for standard input. The last two keep it out of process
+/// lists.
 pub(crate) fn secret(given: &str) -> Result<String, Failure> {
     match given.strip_prefix("file:") {
         Some(path) => Ok(read("secret", Path::new(path))?.trim().to_owned()),

@@ -1,6 +1,6 @@
-//! The trace that one command is: a W3C trace context (<https://www.w3.org/TR/trace-context/>), sent with every call so
-//! that what servers log of it can be found again. `-v` prints the id beside an error. If the environment names an OTLP
-//! collector, the command itself is sent there, too.
+//! Gives each command a W3C trace context (<https://www.w3.org/TR/trace-context/>), sent with every call so that server
+//! logs can be correlated. `-v` prints the trace id with an error. If the environment names an OTLP collector, the
+//! command's own span is exported too.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Value parsers for flags, built on [`pflex_common::input`], and the way durations are printed.
+//! Value parsers for flags, built on [`pflex_common::input`], and the formatters for sizes, times and durations.
 //!
 //! A parser that rounds a value, or reads it in a unit that may not be the intended one, says so on stderr.
 
@@ -7,6 +7,7 @@ use std::time::Duration;
 use pflex_common::input::{self, NewSize, Since, VolumeSize};
 pub(crate) use pflex_common::{
     clock::rfc3339 as format_time,
+    display::format_duration,
     input::{parse_rate, parse_size},
     size::format_size,
 };
@@ -44,12 +45,12 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     parse_timeout(text).inspect(|_| warn_if_ambiguous(text))
 }
 
-/// A duration above zero for a flag where seconds and minutes are what anybody means, so there is no warning.
+/// Parses a timeout above zero. There is no ambiguity warning, because seconds and minutes are the expected units.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     // Requests carry milliseconds, and 0 often means "forever" there.
     Some(input::parse_duration(text)?)
         .filter(|duration| duration.as_millis() > 0)
-        .ok_or_else(|| "a time must be above 0, at least 1ms".to_owned())
+        .ok_or_else(|| "the duration must be at least 1ms".to_owned())
 }
 
 /// A duration before now, or a date.
@@ -60,15 +61,6 @@ pub(crate) fn parse_since(text: &str) -> Result<Since, String> {
 fn warn_if_ambiguous(text: &str) {
     if let Some(warning) = input::duration_warning(text) {
         eprintln!("warning: {warning}");
-    }
-}
-
-/// A duration for a person, in its largest sensible unit.
-pub(crate) fn format_duration(duration: Duration) -> String {
-    match duration.as_millis() {
-        ms @ 0..1_000 => format!("{ms} ms"),
-        ms if ms % 1_000 == 0 => format!("{} s", ms / 1_000),
-        ms => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
     }
 }
 

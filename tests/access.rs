@@ -1,4 +1,5 @@
-//! Who may use a cluster: the user who runs it, whoever logs in, and programs with a key; nobody else of the same host.
+//! Access control: the user who runs a cluster, logged-in users and programs with an API key may use it. Other users of
+//! the same host may not.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -17,7 +18,7 @@ use kit::{Cluster, stderr};
 const ANOTHER_USER: u32 = 65_534;
 
 impl Cluster {
-    /// Runs a command as another user of this host, or as the same one if only root could be another.
+    /// Runs a command as another user of this host. Requires root.
     fn as_another(&self, home: &std::path::Path, token: Option<&str>, words: &str, stdin: &str) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         let members = ["--mdm", &self.at(8001).to_string()].map(ToOwned::to_owned);
@@ -57,7 +58,7 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
     assert!(said.contains("pflex login"), "{said}");
     assert_eq!(run(None, "volume delete demo --yes", "").0, 5);
 
-    // The volumes themselves, too: an NBD server speaks first.
+    // NBD is protected too. An NBD server sends its greeting first.
     let port = cluster.at(8005).port();
     let greeted_as = |user: u32| {
         let hear = format!("exec 3<>/dev/tcp/127.0.0.1/{port} && head -c 8 <&3");
@@ -67,7 +68,7 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
     assert_eq!(greeted_as(0), "NBDMAGIC");
     assert_eq!(greeted_as(ANOTHER_USER), "");
 
-    // So does a gRPC server. The Raft port has no logins, and this cluster no TLS.
+    // A gRPC server also sends first. The Raft port has no logins, and this cluster has no TLS.
     let raft_answers = |user: u32| {
         let hear = format!("exec 3<>/dev/tcp/127.0.0.1/{} && head -c 1 <&3", cluster.at(8002).port());
         !Command::new("bash").args(["-c", &hear]).uid(user).output().unwrap().stdout.is_empty()
@@ -112,7 +113,7 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
     assert_eq!(run(None, "volume list", "").0, 5, "whoever is changed logs in again");
     assert_eq!(run(None, "login alice --password-stdin", "correct horse\n").0, 0);
     assert_eq!(run(None, "volume create x --size 1GiB", "").0, 0);
-    // The refusals from above may be recorded after it.
+    // The refusals above may be recorded after this event, so search for it.
     let events = cluster.json("event list -o json");
     let event = events.as_array().unwrap().iter().find(|event| event["object"] == "volume x");
     let event = event.unwrap_or_else(|| panic!("{events}"));
@@ -126,7 +127,7 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
     cluster.expect(0, "key delete backup --yes");
     assert_eq!(run(Some(key.trim()), "volume list", "").0, 5);
 
-    // A restart of everything finds people and keys as they were.
+    // Users and keys survive a restart of the whole cluster.
     let key = cluster.expect(0, "key create later --role monitor -o name");
     let dir = cluster.dir().display().to_string();
     assert_eq!(cluster.run("down --dir", &[&dir]).status.code(), Some(0));
@@ -136,7 +137,7 @@ fn other_users_of_the_host_are_refused_until_they_log_in_and_may_do_what_their_r
 
     cluster.expect(0, "cluster secure --undo");
     assert_eq!(run(None, "volume list", "").0, 0, "an open cluster asks nobody");
-    // Refusals are told together, some seconds later.
+    // Refusals are recorded in batches, a few seconds later.
     let deadline = Instant::now() + Duration::from_secs(30);
     let events = loop {
         let events = cluster.expect(0, "event list --since 1h -o json");

@@ -1,4 +1,5 @@
-//! The command line without a cluster: usage errors, exit statuses, one-line messages, what goes to which stream.
+//! The command line without a cluster: usage errors, exit statuses, one-line messages, and the use of stdout and
+//! stderr.
 
 use std::{
     net::TcpListener,
@@ -6,7 +7,7 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-/// Runs `pflex` in an environment of its own: no context, no variables, no terminal.
+/// Runs `pflex` in an isolated environment: no context, no variables, no terminal.
 fn pflex(home: &Path, arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
     command.args(arguments.split_whitespace()).env_clear().env("HOME", home).stdin(Stdio::null());
@@ -41,7 +42,7 @@ fn the_store_of_an_mdm_is_made_once() {
     let home = home.path();
     let sample = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/mdm.toml")).unwrap();
     let here = sample.replace("/var/lib/pflex/mdm", &home.join("mdm1").display().to_string());
-    // Nobody answers there: the members of a new cluster do not run yet.
+    // Nothing listens at this address, as in a new cluster whose members are not running yet.
     let (config, nowhere) = (home.join("mdm.toml"), format!("127.0.0.1:{}", closed_port()));
     std::fs::write(&config, here.replace("10.0.0.", "127.0.0.").replace("127.0.0.1:8001", &nowhere)).unwrap();
     let init = format!("cluster init --config {}", config.display());
@@ -124,7 +125,7 @@ fn verbose_adds_the_causes() {
 #[test]
 fn a_taken_port_is_refused_before_anything_is_made() {
     let home = tempfile::tempdir().unwrap();
-    // Any offset whose first MDM port can be taken here.
+    // Find an offset whose first MDM port this test can bind.
     let (offset, _listener) = (31_000..)
         .find_map(|offset: u16| Some((offset, TcpListener::bind(("127.0.0.1", 8_001 + offset)).ok()?)))
         .unwrap();
@@ -138,7 +139,7 @@ fn a_taken_port_is_refused_before_anything_is_made() {
 fn a_directory_of_something_else_is_refused_and_left_alone() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("cluster");
-    // The latter is where an earlier build would have put its first MDM.
+    // Older builds put their first MDM in `mdm0`.
     for name in ["mdm1", "mdm0"] {
         std::fs::create_dir_all(dir.join(name).join("precious")).unwrap();
         refused(home.path(), &format!("up --dir {}", dir.display()), 4, &[name, "--dir"]);
@@ -178,7 +179,7 @@ fn completions_are_made_for_each_shell() {
         assert_eq!(output.status.code(), Some(0));
         assert!(text(&output.stdout).contains("COMPLETE"), "{shell}");
     }
-    // What those scripts run while somebody waits for the Tab key: commands and flags need no cluster.
+    // The completion scripts run this on Tab. Commands and flags complete without a cluster.
     let complete = |words: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.arg("--").args(words).env_clear().env("HOME", home.path());

@@ -1,8 +1,7 @@
-//! A whole cluster of real processes keeps its word while they are killed and paused: every answer that clients got can be
-//! explained by one order of all reads and writes, and in the end the cluster is healthy.
+//! A cluster of real processes stays linearizable while they are killed and paused, and ends up healthy.
 //!
-//! `PFLEX_SEED` repeats who is hurt and for how long. Timing is never repeated and never decides: a slow machine makes
-//! this test longer, not red.
+//! `PFLEX_SEED` reproduces the victims and durations of the faults. Timing is not reproduced and never decides the
+//! result: a slow machine only makes the test take longer.
 
 use std::{
     env, fs,
@@ -20,10 +19,10 @@ use pflex_jepsen::{
 };
 use tempfile::TempDir;
 
-/// Servers that `pflex_jepsen` starts.
+/// The number of servers that `pflex_jepsen` starts.
 const SERVERS: u64 = 3;
 
-/// What is tried of a broken network each time.
+/// The partition scenarios that are short enough for every test run.
 const QUICK: [&str; 4] = ["raft-links", "one-way", "data-rejected", "server-without-mdms"];
 
 fn seed() -> u64 {
@@ -31,8 +30,7 @@ fn seed() -> u64 {
     given.map_or(u64::from(process::id()), |seed| seed.parse().expect("PFLEX_SEED is a number"))
 }
 
-/// The faults that the product must survive, each once: shorter and longer than the 3 s after which a silent server is
-/// held for lost.
+/// Each fault that the product must survive, once. Durations are both below and above the heartbeat timeout of 3 s.
 fn rounds(seed: u64) -> Vec<Round> {
     let server = |nth: u64| Target::Sds(((seed + nth) % SERVERS) as u32);
     let around = |middle_ms: u64| middle_ms + seed * 397 % 1_500;
@@ -45,7 +43,7 @@ fn rounds(seed: u64) -> Vec<Round> {
     ]
 }
 
-/// On a real disk, beside the build: /tmp may be memory, where nothing is ever lost.
+/// Uses the build directory, which is on a real disk; /tmp may be a tmpfs.
 fn scratch() -> TempDir {
     let parent = Path::new(env!("CARGO_TARGET_TMPDIR"));
     fs::create_dir_all(parent).expect("cargo names a place that can be made");
@@ -58,8 +56,8 @@ fn what_clients_saw_under_faults_is_linearizable() {
     judge(seed, 1, rounds(seed));
 }
 
-/// A volume that two SDCs write is one register for each block, whoever of them or of the servers is killed, or stands still
-/// with writes under way and goes on late.
+/// With two SDCs writing to one volume, each block is still a linearizable register, even when an SDC or a server is
+/// killed, or is paused with writes in flight and resumes late.
 #[test]
 fn what_clients_of_two_sdcs_saw_of_one_volume_is_linearizable() {
     let seed = seed();
@@ -77,7 +75,7 @@ fn what_clients_of_two_sdcs_saw_of_one_volume_is_linearizable() {
     judge(seed, 2, rounds);
 }
 
-/// Each process on a host of its own, whose links break: in ways that need no long look. `make partitions` tries all.
+/// Each process has its own host, and links between hosts break. `make partitions` also runs the slow scenarios.
 #[test]
 fn while_links_between_hosts_are_broken_servers_are_kept_and_io_goes_on() {
     if let Err(why) = Network::is_allowed() {
@@ -85,7 +83,7 @@ fn while_links_between_hosts_are_broken_servers_are_kept_and_io_goes_on() {
         return;
     }
     let checks = QUICK.map(|name| Check::named(name).expect("one of the checks")).to_vec();
-    // What should stay so is looked at for seconds; how long an IO may take is for machines that do nothing else.
+    // The stall limit is generous, because a strict one needs an otherwise idle machine.
     judge_faults(seed(), 1, true, Faults::Checks { checks, stall_limit: Duration::from_secs(30) });
 }
 
@@ -98,7 +96,7 @@ fn judge_faults(seed: u64, sdcs: u32, hosts: bool, faults: Faults) {
     judge_run(&Config { hosts, ..config(seed, sdcs, faults, &scratch) }, scratch);
 }
 
-/// Group snapshots are of one point in time and never change, while the leader, servers and a client die.
+/// Group snapshots are crash-consistent and immutable while the leader, servers and a client are killed.
 #[test]
 fn snapshots_keep_their_promise_under_faults() {
     let (seed, scratch) = (seed(), scratch());
@@ -146,7 +144,7 @@ fn judge_run(config: &Config, scratch: TempDir) {
     };
     println!("{verdict}");
     if !good {
-        // The history and the cluster's logs are all that can tell why.
+        // Keep the history and the cluster's logs for diagnosis.
         let kept = scratch.keep();
         panic!("seed {seed}: {verdict}\nhistory, logs and data are in {}", kept.display());
     }

@@ -1,6 +1,6 @@
-//! The console as a person uses it: a real browser, real pages, a real cluster that loses a server.
+//! The console in a real browser, against a real cluster in which a server fails.
 //!
-//! `PFLEX_PICTURES=DIR` keeps pictures of the main pages, in both themes, as docs/console.md has them.
+//! `PFLEX_PICTURES=DIR` saves screenshots of the main pages in both themes, for docs/console.md.
 
 mod kit;
 
@@ -20,17 +20,17 @@ use pflex_mdm::backup::BackupReader;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// From a fault to the page, beside the time in which the cluster itself notices a dead process.
+/// Maximum delay until the page shows a fault, on top of the cluster's own failure detection.
 const NOTICED: Duration = Duration::from_secs(3);
 
-/// Where scripts/setup.sh puts it.
+/// Reads axe-core from where scripts/setup.sh installs it.
 fn axe_core() -> Option<String> {
     let cache = std::env::var("XDG_CACHE_HOME").or_else(|_| std::env::var("HOME").map(|home| home + "/.cache"));
     let path = format!("{}/pflex/axe-core/node_modules/axe-core/axe.min.js", cache.ok()?);
     std::fs::read_to_string(path).ok()
 }
 
-/// Everybody can use these pages: axe-core finds nothing, in either theme.
+/// Asserts that axe-core finds no accessibility violations in either theme.
 fn judge(browser: &Browser, url: &str, paths: &[&str]) {
     let Some(axe) = axe_core() else {
         return eprintln!("ACCESSIBILITY WAS NOT TESTED: axe-core is missing, which scripts/setup.sh fetches");
@@ -39,21 +39,21 @@ fn judge(browser: &Browser, url: &str, paths: &[&str]) {
     for path in paths {
         browser.open(&format!("{url}{path}"));
         browser.script(&axe, &[]);
-        // Also what opens only on a click.
+        // Include the collapsed sections.
         browser.script("document.querySelectorAll('details').forEach(one => { one.open = true; })", &[]);
-        // Nothing but colours differs between the themes.
+        // The themes differ only in colours.
         for (theme, rules) in [("light", ""), ("dark", "cat.color")] {
             browser.prefer(theme);
             found.extend(browser.violations(rules).into_iter().map(|line| format!("{path} ({theme}): {line}")));
         }
     }
-    // It finds what is planted.
+    // A planted violation proves that the check works.
     browser.script("document.querySelector('main').append(new Image())", &[]);
     assert!(browser.violations("").iter().any(|line| line.starts_with("image-alt")));
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// Pages that are there for everybody who is logged in as an administrator.
+/// The pages that an administrator can open.
 const PAGES: [&str; 21] = [
     "/",
     "/alerts",
@@ -78,7 +78,7 @@ const PAGES: [&str; 21] = [
     "/login",
 ];
 
-/// A phone shows them, too: the menu and tables scroll sideways, each by itself, and no page does.
+/// Asserts that no page scrolls sideways on a phone. Only the menu and tables may, each on its own.
 fn fit_a_phone(browser: &Browser, url: &str) {
     const WIDTH: u32 = 375;
     browser.resize(Some(WIDTH));
@@ -100,19 +100,19 @@ fn fit_a_phone(browser: &Browser, url: &str) {
     assert!(wide.is_empty(), "{}", wide.join("\n"));
 }
 
-/// What the console answers to the person at the browser.
+/// Fetches JSON from the console with the browser's session.
 fn api(browser: &Browser, path: &str) -> Value {
     browser.script("return fetch(arguments[0]).then(answer => answer.json())", &[path])
 }
 
-/// Starts the console of a cluster, and returns the link that logs in once.
+/// Starts the console of a cluster, and returns its one-time login link.
 fn console_of(cluster: &Cluster) -> String {
     let output = cluster.run("up -o json --dir", &[&cluster.dir().display().to_string()]);
     let up: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     up["console"].as_str().expect("`up` started a console").to_owned()
 }
 
-/// Keeps what the browser shows, if somebody asked for it.
+/// Saves screenshots if `PFLEX_PICTURES` is set.
 fn picture(browser: &Browser, name: &str) {
     let Ok(dir) = std::env::var("PFLEX_PICTURES") else { return };
     for theme in ["light", "dark"] {
@@ -148,12 +148,12 @@ fn a_volume_is_made_a_server_is_lost_and_the_page_says_what_goes_on() {
 
     browser.open(&url);
     browser.wait_for("All data is safe.");
-    // As the servers say, who are asked each 10 s.
+    // The console polls the servers for their usage every 10 s.
     browser.wait_for_element("#map .device[aria-label*='% used'] rect:not([width='0%'])");
-    // Somebody goes through the page by keyboard.
+    // Keyboard focus must survive live updates of the page.
     browser.script("document.querySelector(\"#figures a[href='/servers']\").focus()", &[]);
     cluster.kill("sds2");
-    let noticed = browser.wait_for("one more lost disk would lose some of it");
+    let noticed = browser.wait_for("another disk failure would lose data");
     println!("the page says it after {noticed:.1?}");
     assert!(noticed < NOTICED + Duration::from_secs(3), "{noticed:?}");
     browser.wait_for("2 of 3 servers active");
@@ -170,41 +170,41 @@ fn a_volume_is_made_a_server_is_lost_and_the_page_says_what_goes_on() {
     browser.open(&url);
 
     browser.click("#open-alerts button");
-    browser.wait_for("looks after it");
+    browser.wait_for("; acknowledged by");
     alerts_by_command(&cluster);
     judge(&browser, &url, &PAGES[..3]);
     cluster.up(0);
     browser.open(&url);
     browser.wait_for("All data is safe.");
-    browser.wait_until_gone("looks after it");
+    browser.wait_until_gone("; acknowledged by");
     browser.open(&format!("{url}/alerts"));
     browser.wait_for("resolved");
 
     browser.open(&format!("{url}/cluster"));
     browser.click("#do-cluster-transfer summary");
     browser.click("#do-cluster-transfer button");
-    browser.wait_for("leads now.");
+    browser.wait_for("is now the leader.");
 
     browser.open(&format!("{url}/tokens"));
-    browser.wait_for("The record of tokens is whole");
+    browser.wait_for("The token audit log is intact");
     browser.open(&format!("{url}/clients/sdc1"));
-    browser.wait_for("Volumes that it has");
-    browser.wait_for("read and write");
+    browser.wait_for("Mapped volumes");
+    browser.wait_for("read-write");
     backup(&cluster, &url);
     a_disabled_user_is_out(&cluster, &url);
     judge(&browser, &url, &PAGES[3..]);
     fit_a_phone(&browser, &url);
 
-    // A source that is silent is no well one.
+    // An unresponsive cluster must not be shown as healthy.
     browser.open(&url);
     let mdms = ["mdm1", "mdm2", "mdm3"];
     mdms.iter().for_each(|mdm| cluster.signal(mdm, Signal::STOP));
-    browser.wait_for("The cluster is silent.");
+    browser.wait_for("The cluster is not responding.");
     mdms.iter().for_each(|mdm| cluster.signal(mdm, Signal::CONT));
     browser.wait_for("All data is safe.");
 }
 
-/// A console that is gone for a while has missed something, and forgotten nothing.
+/// A restarted console has a gap in its samples, but keeps everything that it had stored.
 #[test]
 fn a_console_that_was_killed_goes_on_with_its_sessions_alerts_and_samples() {
     let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1");
@@ -215,7 +215,7 @@ fn a_console_that_was_killed_goes_on_with_its_sessions_alerts_and_samples() {
     cluster.kill("sds2");
     browser.wait_for("Acknowledge");
     browser.click("#open-alerts button");
-    browser.wait_for("looks after it");
+    browser.wait_for("; acknowledged by");
     let samples = || api(&browser, "/api/v1/samples?metric=health")["points"].clone();
     while samples() == json!([]) {
         thread::sleep(Duration::from_millis(100));
@@ -223,7 +223,7 @@ fn a_console_that_was_killed_goes_on_with_its_sessions_alerts_and_samples() {
     let (sampled, alerts) = (samples()[0]["at"].clone(), acknowledged(&cluster));
     assert!(!alerts.is_empty());
 
-    // So that the new console has nothing to show at first.
+    // Pause the MDM, so that the new console has nothing to show at first.
     cluster.signal("mdm1", Signal::STOP);
     cluster.kill("mgmt1");
     let _console = cluster.by_hand("mgmt1");
@@ -233,21 +233,21 @@ fn a_console_that_was_killed_goes_on_with_its_sessions_alerts_and_samples() {
     browser.open(&url);
     browser.wait_for("The cluster has not answered yet.");
     cluster.signal("mdm1", Signal::CONT);
-    // By itself, and without another login.
-    browser.wait_for("Where data is");
-    browser.wait_for("looks after it");
+    // The page updates without a reload or another login.
+    browser.wait_for("Topology");
+    browser.wait_for("; acknowledged by");
     assert_eq!(acknowledged(&cluster), alerts);
     assert_eq!(samples()[0]["at"], sampled);
 }
 
-/// The numbers of the alerts that somebody looks after.
+/// Returns the ids of the acknowledged alerts.
 fn acknowledged(cluster: &Cluster) -> Vec<u64> {
     let alerts = cluster.json("alert list -o json");
     let alerts = alerts.as_array().expect("a list").iter().filter(|alert| alert["state"] == "acknowledged");
     alerts.map(|alert| alert["id"].as_u64().expect("a number")).collect()
 }
 
-/// What programs get of the volume that was made.
+/// Checks what the HTTP API returns for the new volume.
 fn by_program(browser: &Browser) {
     let mapping = json!({
         "volume": "db", "client": "sdc1", "access": "read-write", "iops_limit": 0, "bandwidth_limit": 0,
@@ -262,7 +262,7 @@ fn by_program(browser: &Browser) {
     assert_eq!((&process["service.name"], &process["service.instance.id"]), (&"pflex-mgmt".into(), &"mgmt1".into()));
 }
 
-/// What administrators download is a whole backup, and nobody else gets it.
+/// Only administrators can download a backup, and it is complete.
 fn backup(cluster: &Cluster, url: &str) {
     let get = |role: &str| {
         let key = cluster.expect(0, &format!("key create of-{role} --role {role} -o name"));
@@ -280,7 +280,7 @@ fn backup(cluster: &Cluster, url: &str) {
     assert!(rows > 0);
 }
 
-/// Without waiting for the end of what the cluster gave the session.
+/// Disabling a user ends their session before its access token expires.
 fn a_disabled_user_is_out(cluster: &Cluster, url: &str) {
     let agent = ureq::Agent::config_builder().http_status_as_error(false).max_redirects(0).build().new_agent();
     let key = format!("Bearer {}", cluster.expect(0, "key create makes-users --role admin -o name").trim());
@@ -300,7 +300,7 @@ fn a_disabled_user_is_out(cluster: &Cluster, url: &str) {
     }
 }
 
-/// The same alerts without a browser, and without a further step after `up`.
+/// The command line shows the same alerts, with no setup beyond `up`.
 fn alerts_by_command(cluster: &Cluster) {
     let alerts = cluster.json("alert list -o json");
     let lost =
@@ -327,9 +327,9 @@ fn alerts_by_command(cluster: &Cluster) {
     cluster.expect(0, "alert email --off");
     cluster.expect(2, "alert email --server mail.example.org:587");
     assert_eq!(cluster.run("alert test", &[]).status.code(), Some(4));
-    // Somebody else's address, and no console.
+    // No console listens at this address.
     cluster.expect(6, "alert list --console http://127.0.0.1:1");
-    // One login served them all.
+    // All commands shared one login.
     let events = cluster.json("event list -o json");
     let logins = events
         .as_array()
@@ -339,7 +339,7 @@ fn alerts_by_command(cluster: &Cluster) {
     assert!(logins.count() <= 2, "{events}");
 }
 
-/// Somebody who is told of alerts until a test comes, and that test.
+/// Starts a webhook receiver. Its thread returns the first test notification.
 fn hook() -> (SocketAddr, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("it has an address");
@@ -362,7 +362,7 @@ fn hook() -> (SocketAddr, JoinHandle<String>) {
     (address, told)
 }
 
-/// A clone of `db` gets a snapshot, is restored from it, and goes again. Ends on the page of `db`, which has a snapshot then.
+/// Clones `db`, then snapshots, restores and deletes the clone. Ends on the page of `db`, which has a snapshot by then.
 fn snapshots(browser: &Browser, url: &str) {
     let submit = |volume: &str, action: &str, field: &str, text: &str, said: &str| {
         browser.open(&format!("{url}/volumes/{volume}"));
@@ -373,7 +373,7 @@ fn snapshots(browser: &Browser, url: &str) {
     };
     submit("db", "snapshot", "name", "monday", "Snapshot db@monday was taken.");
     submit("db", "restore", "again", "db", "it is mapped read-write");
-    submit("db%40monday", "clone", "name", "trial", "Volume trial was made of db@monday.");
+    submit("db%40monday", "clone", "name", "trial", "Volume trial was cloned from db@monday.");
     submit("trial", "snapshot", "name", "a", "Snapshot trial@a was taken.");
     submit("trial", "restore", "again", "trial", "Volume trial was restored from trial@a.");
     submit("trial", "delete-snapshot", "again", "trial", "Snapshot trial@before-restore.");

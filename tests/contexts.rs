@@ -1,5 +1,5 @@
-//! Two clusters on one host: each has a context of its own, and commands go to the one that was started last until somebody
-//! chooses another.
+//! Two clusters on one host: each has its own context, and commands go to the one started last unless another is
+//! selected.
 
 mod kit;
 
@@ -11,7 +11,7 @@ use std::{
 use kit::{Cluster, stderr};
 
 const SMALL: &str = "--mdm 1 --sds 1 --sdc 0";
-/// Ports of the second cluster lie so much above those of the first, or a few times as much.
+/// The second cluster's ports are a multiple of this above those of the first.
 const APART: u16 = 40;
 
 /// The cluster in the default directory of the same user.
@@ -32,7 +32,7 @@ impl<'a> First<'a> {
                 continue;
             }
             assert_eq!(output.status.code(), Some(0), "up: {}", stderr(&output));
-            assert!(stderr(&output).contains("the current context is now local, no longer /"), "{}", stderr(&output));
+            assert!(stderr(&output).contains("the current context is now local (was /"), "{}", stderr(&output));
             return Self(other);
         }
         panic!("no free ports");
@@ -46,7 +46,7 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     let volumes = |context: &str| other.expect(0, &format!("volume list -o name --context {context}"));
     let made = |name: &str| other.expect(0, &format!("volume create {name} --size 4MiB"));
 
-    // Alone, it is known by the one name that there was when `up` had only one.
+    // While it is the only cluster, it also answers to `local`, the only context name that older builds had.
     made("of-other");
     assert_eq!((volumes(&path), volumes("local")), ("demo\nof-other\n".into(), "demo\nof-other\n".into()));
 
@@ -54,25 +54,25 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     made("of-first");
     assert_eq!((volumes(&path), volumes("local")), ("demo\nof-other\n".into(), "demo\nof-first\n".into()));
 
-    // It runs already, so nothing happens but that commands go there again.
+    // The cluster is already running, so `up` only makes it the current context.
     let output = other.run("up -o json --dir", &[&path]);
     let row: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(row["context"], path.as_str(), "{}", stderr(&output));
     assert_eq!(other.expect(0, "volume list -o name"), "demo\nof-other\n");
     assert_eq!(volumes("local"), "demo\nof-first\n");
 
-    // Stopped, it stays the current one: nothing that was meant for it goes elsewhere.
+    // A stopped cluster stays current, so that commands meant for it never reach another cluster.
     let output = other.run("down --dir", &[&path]);
-    assert!(stderr(&output).contains(&format!("`pflex up --dir {path}` continues it")), "{}", stderr(&output));
+    assert!(stderr(&output).contains(&format!("restart it with `pflex up --dir {path}`")), "{}", stderr(&output));
     let output = other.run("volume list --timeout 1s", &[]);
     assert_eq!(output.status.code(), Some(6), "{}", stderr(&output));
-    assert!(stderr(&output).contains(&format!("current context is {path}; --context takes also local")));
+    assert!(stderr(&output).contains(&format!("current context is {path}; others for --context: local")));
 
-    // Gone, it takes its context with it, and the other one is named.
+    // Wiping a cluster removes its context, and the error names the remaining one.
     other.expect(0, &format!("down --wipe --yes --dir {path}"));
     let output = other.run("volume list", &[]);
     assert_eq!(output.status.code(), Some(2));
-    assert!(stderr(&output).contains("--context, which takes local, or --mdm"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("--context (one of local) or --mdm"), "{}", stderr(&output));
     assert_eq!(volumes("local"), "demo\nof-first\n");
     drop(first);
 }

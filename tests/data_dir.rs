@@ -1,5 +1,5 @@
-//! Servers start without the data directory that their devices were used with, as when it is not mounted yet: nothing is
-//! lost by that, everybody is told, and they serve again by themselves when it is back.
+//! Servers start without their data directory, as when it is not mounted yet. No data is lost, the problem is reported,
+//! and the devices return to service when the directory is back.
 
 mod kit;
 
@@ -13,8 +13,9 @@ const KEPT: u64 = 8;
 const SERVERS: [&str; 2] = ["sds1", "sds2"];
 
 fn is_refused(devices: &Value) -> bool {
-    let says =
-        |row: &Value| row["refused"].as_str().is_some_and(|why| why.contains("is the right file system mounted"));
+    let says = |row: &Value| {
+        row["refused"].as_str().is_some_and(|why| why.contains("check that the data directory is mounted"))
+    };
     devices
         .as_array()
         .is_some_and(|rows| rows.len() == 1 && rows.iter().all(|row| says(row) && row["in_service"] == false))
@@ -35,18 +36,18 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
     for name in SERVERS {
         cluster.kill(name);
         std::fs::rename(data(name), aside(name)).expect("its process is dead");
-        // The mount point without the mount.
+        // An empty mount point.
         std::fs::create_dir(data(name)).expect("it was moved");
     }
     let _running = SERVERS.map(|name| cluster.by_hand(name));
     for name in SERVERS {
         until(&cluster, &format!("device list --sds {name}"), is_refused);
-        assert!(cluster.expect(0, &format!("why sds {name}")).contains("is the right file system mounted"));
-        assert!(cluster.expect(0, &format!("sds show {name}")).contains("is the right file system mounted"));
+        assert!(cluster.expect(0, &format!("why sds {name}")).contains("check that the data directory is mounted"));
+        assert!(cluster.expect(0, &format!("sds show {name}")).contains("check that the data directory is mounted"));
         let made = std::fs::read_dir(data(name)).expect("it is there").count();
         assert_eq!(made, 0, "nothing is made where the right directory belongs");
     }
-    assert!(cluster.expect(0, "status").contains("is the right file system mounted"));
+    assert!(cluster.expect(0, "status").contains("check that the data directory is mounted"));
     assert!(cluster.expect(0, "event list -o json").contains("device.refused"));
     // Servers without an open device confirm maps too. Otherwise the unmap would fail: their tokens outlast its timeout.
     cluster.expect(0, "volume create other --size 1MiB");

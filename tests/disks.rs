@@ -1,5 +1,5 @@
-//! Disks and servers are lost for good, one after the other, under IO: full redundancy comes back by itself each time, and
-//! nothing is lost.
+//! Disks and servers fail permanently, one after the other, under IO. Each time the rebuild restores full redundancy
+//! without data loss. Also covers adding disks and scrubbing.
 
 mod kit;
 
@@ -13,14 +13,14 @@ use kit::{
 use serde_json::Value;
 
 const KEPT: u64 = 96;
-/// The numbers of a server's devices that are in service, or not.
+/// Returns the ids of a server's devices that are in service, or of those that are not.
 fn devices(cluster: &Cluster, sds: &str, in_service: bool) -> Vec<u64> {
     let rows = cluster.json(&format!("device list --sds {sds} -o json"));
     let of = rows.as_array().expect("a list").iter().filter(|row| row["in_service"] == in_service);
     of.map(|row| row["id"].as_u64().expect("a number")).collect()
 }
 
-/// Every group has two copies in sync, none of them on these devices.
+/// Whether every PG has two in-sync replicas, none of them on these devices.
 fn whole_without(rows: &Value, gone: &[u64]) -> bool {
     let device = |copy: &Value| copy.as_str().and_then(|copy| copy.split('/').nth(1)?.parse().ok()).unwrap_or(0);
     rows.as_array().is_some_and(|rows| {
@@ -40,7 +40,7 @@ fn lost_disks_and_servers_are_replaced_by_those_that_are_left() {
     keep(&mut reader, KEPT);
     let _again = under_io(&cluster, || {
         let mut gone = Vec::new();
-        // One disk of two: its server serves on with the other.
+        // One of two disks fails; the server keeps serving from the other.
         cluster.kill("sds1");
         std::fs::write(cluster.dir().join("sds1/device1"), vec![7; 1 << 20]).expect("its process is dead");
         let again = cluster.by_hand("sds1");
@@ -54,7 +54,7 @@ fn lost_disks_and_servers_are_replaced_by_those_that_are_left() {
         until(&cluster, "device list --sds sds1", one_serves);
         gone.extend(devices(&cluster, "sds1", false));
         until(&cluster, "pg list", |rows| whole_without(rows, &gone));
-        // A server for good, and another one once all is whole again.
+        // A server fails, and another one after the rebuild has finished.
         for name in ["sds2", "sds3"] {
             gone.extend(devices(&cluster, name, true));
             cluster.kill(name);
@@ -65,13 +65,13 @@ fn lost_disks_and_servers_are_replaced_by_those_that_are_left() {
     });
     expect_kept(&mut reader, KEPT);
 
-    // Both servers come back to groups that do without them, and the cluster is whole.
+    // Both servers return to PGs that no longer include them.
     let _others = [cluster.by_hand("sds2"), cluster.by_hand("sds3")];
     until(&cluster, "sds list", |rows| rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["alive"] == true)));
     expect_kept(&mut reader, KEPT);
 }
 
-/// Adds an entry to the configuration of a running server, and tells it.
+/// Adds a device to the configuration of a running server, and sends SIGHUP.
 fn add_device(cluster: &Cluster, process: &str, path: &std::path::Path) {
     let file = cluster.dir().join(process).join("config.toml");
     let mut config = std::fs::read_to_string(&file).expect("up wrote it");
@@ -92,7 +92,7 @@ fn a_running_server_takes_another_device_in_and_refuses_a_bad_one() {
         std::fs::write(&bad, vec![7; 64 << 20]).expect("a file");
         add_device(&cluster, "sds1", &bad);
         let deadline = Instant::now() + PATIENCE;
-        let said = format!("sds sds1: {} is refused", bad.display());
+        let said = format!("server sds1: {} is refused", bad.display());
         loop {
             let told = stderr(&cluster.run("device stats --sds sds1", &[]));
             if told.contains(&said) {
@@ -105,7 +105,7 @@ fn a_running_server_takes_another_device_in_and_refuses_a_bad_one() {
         until(&cluster, "device list --sds sds1", |rows| {
             rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
         });
-        // It gets its share, beside the other one of its server: half of 64.
+        // The new device gets its share: half of its server's 64 replicas.
         let id = devices(&cluster, "sds1", true)[1];
         until(&cluster, "pg list", |rows| {
             let on = format!("sds1/{id}");
@@ -117,10 +117,10 @@ fn a_running_server_takes_another_device_in_and_refuses_a_bad_one() {
     });
     assert_eq!((cluster.pid("sds1"), cluster.registrations("sds1")), (pid, life), "it is the same process");
     expect_kept(&mut reader, KEPT);
-    // It is there after a restart, too, and what was bad is bad still.
+    // After a restart the new device is still in service, and the bad one is still refused.
     cluster.kill("sds1");
     let _again = cluster.by_hand("sds1");
-    // First that it has registered anew: until then the MDM may not know of its end.
+    // Wait for the new registration first: until then the MDM may not know that the old process died.
     until(&cluster, "health", |_| cluster.registrations("sds1") > life);
     until(&cluster, "device list --sds sds1", |rows| {
         rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
@@ -177,7 +177,7 @@ fn a_disk_that_is_missing_at_the_start_is_reported_and_serves_once_it_appears() 
     assert_eq!(devices(&cluster, "sds1", true), before);
 }
 
-/// The bytes of block `n`, to find it on a disk.
+/// Returns the index of the first block in `file` that equals `wanted`.
 fn place_of(file: &[u8], wanted: &[u8]) -> Option<usize> {
     file.chunks_exact(BLOCK as usize).position(|found| found == wanted)
 }
@@ -188,10 +188,10 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
     cluster.expect(0, "settings set scrub.rate_mib_s=0");
     let mut writer = disk(&cluster);
     for n in 0..16 {
-        // Whole chunks go to the data area at once.
+        // Whole chunks go straight to the data area.
         writer.write(n * MIB, &block(1_000 + n).repeat((MIB / BLOCK) as usize), false).expect("all is well");
     }
-    // One copy of each of two blocks rots.
+    // Corrupt one replica of each of two blocks.
     let deadline = Instant::now() + PATIENCE;
     let mut rotten: Vec<(std::path::PathBuf, u64)> = Vec::new();
     while rotten.len() < 2 {
@@ -213,7 +213,7 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
     }
     let deadline = Instant::now() + PATIENCE;
     let mut found = 0;
-    // What is in memory still is found when it is read from the disk.
+    // A block that is still in memory is found only by a later scrub that reads it from disk.
     while found < 2 {
         cluster.expect(0, "pool scrub default --wait");
         let pool = cluster.json("pool show default -o json");
@@ -225,11 +225,11 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
     until(&cluster, "event list", |events| {
         let said = |event: &Value, what: &str| event["what"].as_str().is_some_and(|said| said.contains(what));
         events.as_array().is_some_and(|events| {
-            events.iter().any(|event| event["kind"] == "device.faults" && said(event, "put back from another copy"))
+            events.iter().any(|event| event["kind"] == "device.faults" && said(event, "repaired from another replica"))
                 && events.iter().any(|event| event["kind"] == "pool.scrub" && said(event, "unreadable blocks found"))
         })
     });
-    // The bytes are back, on both copies: nothing more is found.
+    // Both replicas are repaired, so another scrub finds nothing.
     cluster.expect(0, "pool scrub default --wait");
     assert_eq!(cluster.json("pool show default -o json")["scrub_bad_blocks"], 0);
     for n in 0..16 {
@@ -238,12 +238,12 @@ fn a_block_that_rots_on_one_copy_is_found_by_a_scrub_and_put_back() {
     cluster.expect(0, "status --check");
 }
 
-/// Where such a block is in the data area of a device: behind everything else that holds it.
+/// Returns the offset of a block's last occurrence on a device, which is the one in the data area.
 fn last_place(path: &std::path::Path, wanted: &[u8]) -> Option<u64> {
     let file = std::fs::File::open(path).ok()?;
     let length = file.metadata().ok()?.len();
     let mut piece = vec![0; MIB as usize];
-    // A mebibyte at a time: the file is sparse, and large.
+    // Read 1 MiB at a time, because the sparse file is large.
     (0..length / MIB).rev().find_map(|n| {
         std::os::unix::fs::FileExt::read_exact_at(&file, &mut piece, n * MIB).ok()?;
         place_of(&piece, wanted).map(|block| n * MIB + block as u64 * BLOCK)

@@ -1,5 +1,5 @@
-//! The placement groups of a pool double under IO (S25), one time with a server away: no operation fails, no block is other than
-//! it was written, and a server that comes back follows.
+//! PG splits under IO (S25), once while a server is down. No operation fails, all data stays intact, and the returning
+//! server applies the split.
 
 mod kit;
 
@@ -16,7 +16,7 @@ fn all_whole(rows: &Value) -> bool {
     rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(whole))
 }
 
-/// Of a new pool.
+/// The PG count of a new pool.
 const GROUPS: usize = 64;
 
 #[test]
@@ -29,29 +29,29 @@ fn groups_double_under_io_and_while_a_server_is_away() {
         let rows = cluster.json("pg list -o json");
         assert_eq!(rows.as_array().map(Vec::len), Some(2 * GROUPS));
         until(&cluster, "pg list", all_whole);
-        // Nothing is copied for it.
+        // A split copies no data.
         assert_eq!(cluster.json("rebuild list -o json").as_array().map(Vec::len), Some(0));
-        // The next one misses a server, which comes back with its chunks in the groups of before.
+        // A server misses the next split, and returns with its chunks still in the old PGs.
         cluster.kill("sds2");
         until(&cluster, "sds show sds2", |row| row["alive"] == false);
         cluster.expect(0, &format!("pool set-pgs default {}", 4 * GROUPS));
         let again = cluster.by_hand("sds2");
         until(&cluster, "pg list", all_whole);
-        // A killed server finds its chunks where they were sorted to.
+        // After a crash the server finds its chunks in the new PGs.
         drop(again);
         let again = cluster.by_hand("sds2");
         until(&cluster, "pg list", all_whole);
         again
     });
     expect_kept(&mut reader, KEPT);
-    // The shares even out by themselves; what is asked for twice is done once.
+    // Rebalancing is automatic, and repeating the command is a no-op.
     until(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
     cluster.expect(0, &format!("pool set-pgs default {}", 4 * GROUPS));
     let shown: Value = cluster.json("pool show default -o json");
     assert_eq!(number(&shown, "pgs"), 4 * GROUPS as u64);
-    // Every chunk is where the map says: all copies are compared.
+    // A scrub compares all replicas, so it verifies that every chunk is in the right PG.
     cluster.expect(0, "pool scrub default --wait");
-    // Several steps in one command: each waits until all devices have followed the one before.
+    // Several splits in one command: each waits until all devices have applied the previous one.
     cluster.expect(0, &format!("pool set-pgs default {}", 16 * GROUPS));
     until(&cluster, "pool show default", |row| row["devices_to_follow"] == 0 && row["pgs"] == 16 * GROUPS);
     until(&cluster, "pg list", all_whole);

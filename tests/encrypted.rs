@@ -1,4 +1,4 @@
-//! Encrypted volumes: clients with the key read what was written; disks and servers hold nothing of it.
+//! Encrypted volumes: clients with the key read what was written, and disks and servers never hold the plaintext.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -16,7 +16,7 @@ use kit::{
 };
 use pflex_jepsen::nbd::{NbdClient, NbdError};
 
-/// So long that no disk has it by chance.
+/// Long enough not to appear on a disk by chance.
 const SECRET: &[u8] = b"the salaries of everybody in the company, 2026";
 
 fn text() -> Vec<u8> {
@@ -40,7 +40,7 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
     assert_eq!(cluster.json("volume show payroll -o json")["encrypted"], true);
     cluster.expect(0, "volume map payroll sdc1");
 
-    // Without the key the client says what it lacks, and serves the other volumes.
+    // Without the key the client refuses this volume, and still serves the others.
     let is_refused = || matches!(NbdClient::open(cluster.at(8005), "payroll", PATIENCE), Err(NbdError::Refused { .. }));
     assert!(is_refused(), "no key, no volume");
     drop(disk_of(&cluster, "demo"));
@@ -144,7 +144,7 @@ fn after_a_rotation_the_new_key_alone_opens_volumes_snapshots_and_clones() {
     let rotate = |which: &str| format!("volume rotate-key {which} --key-file {new} --old-key-file {old}");
     refused(&cluster, &format!("volume rotate-key payroll --key-file {new}"), "none of the given keys");
     refused(&cluster, &rotate("demo"), "not encrypted");
-    refused(&cluster, &rotate("payroll"), "not reported by sdc sdc1");
+    refused(&cluster, &rotate("payroll"), "not reported by client sdc1");
 
     key_file(&cluster, "client.key", "ba");
     let dry_run = rotate("payroll --dry-run");
@@ -153,7 +153,7 @@ fn after_a_rotation_the_new_key_alone_opens_volumes_snapshots_and_clones() {
     let rotated: Vec<_> = rotated.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect();
     assert_eq!(rotated, ["new"; 3]);
     open.write(BLOCK, &text(), true).unwrap();
-    // The rest, as after an interruption.
+    // Rotate the remaining volumes, as after an interruption.
     refused(&cluster, &rotate("--all"), "the old key still wraps other@kept");
 
     key_file(&cluster, "client.key", "b");

@@ -1,5 +1,5 @@
-//! A pool is filled to the last chunk: it is told of before and then, small writes and TRIM go on, and what waits goes on once there is
-//! room.
+//! A pool is filled completely. The cluster warns in advance and when it is full, small writes and TRIM still work, and
+//! blocked writes resume once space is freed.
 
 mod kit;
 
@@ -11,11 +11,11 @@ use kit::{
 };
 use serde_json::Value;
 
-/// More than what may use the spare space.
+/// Too large to use the spare space.
 const LARGE: usize = 512 << 10;
-/// All of the volume, which is as large as each of the two devices.
+/// Nearly the whole volume, which is as large as each of the two devices.
 const CHUNKS: u64 = 1_000;
-/// The last part of the volume is written by nobody else.
+/// An offset beyond the range that the large writes fill.
 const JOURNAL: u64 = 1_010 * MIB;
 
 fn says(status: &Value, health: &str, severity: &str, part: &str) -> bool {
@@ -32,7 +32,7 @@ fn says(status: &Value, health: &str, severity: &str, part: &str) -> bool {
 fn a_full_pool_is_told_of_and_lives() {
     let cluster = Cluster::start();
     let made = cluster.run("volume create more --size 3GiB", &[]);
-    assert!(kit::stderr(&made).contains("add up to 4 GiB"), "{}", kit::stderr(&made));
+    assert!(kit::stderr(&made).contains("is over-committed: 4 GiB provisioned"), "{}", kit::stderr(&made));
     let written = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -49,7 +49,7 @@ fn a_full_pool_is_told_of_and_lives() {
         let fills = written.load(Ordering::Relaxed);
         assert!((500..CHUNKS).contains(&fills), "the writer waits after {fills} chunks");
 
-        // What a file system needs in order to delete: a little space that it never used, and TRIM.
+        // To delete files, a file system needs a little new space for its journal, and TRIM.
         let mut disk = disk(&cluster);
         for n in 0..8 {
             disk.write(JOURNAL + n * MIB, &block(n + 1), true).expect("a small write has the spare space");

@@ -1,4 +1,4 @@
-//! A cluster on three hosts that speak TLS: each has an address of its own, in a network that the test makes and that ends with it.
+//! Clusters on three hosts with TLS. Each host has its own address in a temporary network namespace.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -6,7 +6,7 @@ use std::{fs, path::Path, process::Command};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
-/// Begins each story, in a network namespace where nobody else has these addresses. `$1` is the program, `$2` the directory.
+/// Starts each script, in a private network namespace. `$1` is the program, `$2` the directory.
 const PROLOGUE: &str = r#"
 set -euo pipefail
 pflex=$1 dir=$2
@@ -15,9 +15,10 @@ ip link set lo up
 for host in 1 2 3; do ip address add "10.99.0.$host/32" dev lo; done
 until_so() { awaited=$*; until "$@" >/dev/null 2>&1; do sleep 0.2; done; awaited=; }
 finish() {
-	# A background job that is signalled before it has started its program runs this trap too, and would end the whole cluster.
+	# A background job that is signalled before it has started its program runs this trap too, and would end the whole
+	# cluster.
 	[ $BASHPID = $$ ] || return 0
-	echo "the story ended with status $1 at: ${awaited:-$2}"
+	echo "the script ended with status $1 at: ${awaited:-$2}"
 	[ "$1" = 0 ] || tail -v -n 20 said half 2>/dev/null || true
 	kill $(jobs -p) 2>/dev/null || true
 	wait
@@ -48,7 +49,7 @@ for host in 1 2 3; do
 	"$pflex" mdm --config mdm$host.toml 2>mdm$host.log &
 done
 
-# Whoever does not speak TLS is not answered, whatever it asks.
+# Every plain-text request is refused.
 ! "$pflex" domain create plain --timeout 4s 2>/dev/null || { echo "plain text was taken"; exit 1; }
 export PFLEX_TLS=$dir/host1
 "$pflex" domain create default --timeout 60s >/dev/null
@@ -71,16 +72,16 @@ until [ "$("$pflex" device list -o json | grep -c '"incarnation"')" = 2 ]; do sl
 "$pflex" volume create db --size 64MiB >/dev/null
 "$pflex" volume map db sdc1 --wait --timeout 60s >/dev/null
 
-# Its own processes are known by their certificates, and people have to log in.
+# The cluster's processes authenticate by certificate, and users must log in.
 for user in ada:admin alice:monitor; do
 	echo "correct horse" | "$pflex" user create "${user%:*}" --role "${user#*:}" --password-stdin >/dev/null
 done
-! "$pflex" cluster secure 2>/dev/null || { echo "somebody could shut himself out"; exit 1; }
+! "$pflex" cluster secure 2>/dev/null || { echo "an anonymous caller could lock itself out"; exit 1; }
 echo "correct horse" | "$pflex" login ada --password-stdin
 "$pflex" cluster secure
 "$pflex" logout
 status=0; "$pflex" volume list 2>said || status=$?
-[ $status = 5 ] || { echo "a stranger got exit status $status: $(cat said)"; exit 1; }
+[ $status = 5 ] || { echo "an unauthenticated caller got exit status $status: $(cat said)"; exit 1; }
 echo "correct horse" | "$pflex" login alice --password-stdin
 "$pflex" volume list -o name
 kill -9 %4
@@ -89,21 +90,21 @@ until "$pflex" device list -o json | grep -q '"incarnation": 2' && "$pflex" stat
 echo "secured and well"
 "#;
 
-/// Nothing but `init` and tokens: no certificate, no uuid and no configuration is written by hand.
+/// Uses only `init` and join tokens: no certificate, UUID or configuration is written by hand.
 const JOINING: &str = r#"
 export HOME=$dir
 token() { "$pflex" cluster join-token create --timeout 60s -o name --role "$@"; }
-# What must fail with status 5 and say why.
+# Asserts that a command fails with status 5 and this message.
 refused() {
 	local why=$1 status=0; shift
 	"$@" >said 2>&1 || status=$?
 	[ $status = 5 ] && grep -q "$why" said || { echo "not refused for '$why' but with $status: $(cat said)"; exit 1; }
 }
-# A refusal becomes an event only if its MDM leads some seconds later, so it is repeated until then.
+# A refusal becomes an event only if its MDM is the leader some seconds later, so it is repeated until then.
 is_noted() { [[ $("$pflex" event list -o json) = *"$1"* ]]; }
 refused_and_noted() { until refused "$@"; is_noted "$1"; do sleep 1; done; }
 
-# What goes from host to host, and what stays inside one.
+# Capture the traffic between hosts and the traffic within a host separately.
 python3 -c '
 import socket
 lo = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
@@ -141,7 +142,7 @@ until_so "$pflex" sdc show sdc1
 "$pflex" volume map db sdc1 --wait --timeout 60s >/dev/null
 until_so "$pflex" status --check
 qemu-io -f raw -c 'write -P 0x5a 0 8M' -c 'read -P 0x5a 0 8M' nbd://127.0.0.1:8005/db
-# The links of a move speak TLS like all others: the capture below would show the blocks.
+# Volume moves must use TLS too, or the capture would show the blocks.
 cloned() { "$pflex" volume clone db copy || "$pflex" volume show copy; }
 until_so cloned
 "$pflex" volume flatten copy --wait --timeout 3m >/dev/null
@@ -149,40 +150,40 @@ until_so cloned
 qemu-io -f raw -c 'read -P 0x5a 0 8M' nbd://127.0.0.1:8005/copy
 
 # Each refusal says what to do, and is an event.
-refused_and_noted "used already, by sdc sdc1" "$pflex" sdc --join "$used" --data-dir thief
+refused_and_noted "already used by sdc sdc1" "$pflex" sdc --join "$used" --data-dir thief
 refused_and_noted "is for an sds" "$pflex" sdc --join "$(token sds)" --data-dir thief
 late=$(token sdc --ttl 1s)
 until_so sh -c "'$pflex' cluster join-token list -o json | grep -q '\"state\": \"over\"'"
-refused_and_noted "time of this token is over" "$pflex" sdc --join "$late" --data-dir thief
+refused_and_noted "this token has expired" "$pflex" sdc --join "$late" --data-dir thief
 in_plain_text() { for host in 1 2 3; do HOME=/nowhere "$pflex" volume list --mdm 10.99.0.$host:8001; done; }
-refused_and_noted "speaks TLS" in_plain_text
+refused_and_noted "requires TLS from other hosts" in_plain_text
 fetch() { curl -sf --cacert mdm1/tls/ca-cert.pem "$@" https://10.99.0.1:8001/metrics >/dev/null; }
 fetch --http1.1
 ! fetch --http1.1 --tls-max 1.2 || { echo "TLS 1.2 was accepted"; exit 1; }
-# Only a leader makes events of its refusals; every member logs them.
-until_so grep -q "was refused: its TLS handshake failed: peer is incompatible" mdm1.log
+# Only the leader records its refusals as events; every member logs them.
+until_so grep -q "request denied: its TLS handshake failed: peer is incompatible" mdm1.log
 for http in --http1.1 --http2; do
 	! fetch $http -H "Oversized: $(printf 'x%.0s' $(seq 40000))" || { echo "oversized headers were accepted"; exit 1; }
 done
 # A handshake that stops half-way is closed by the MDM.
 (exec 3<>/dev/tcp/10.99.0.1/8001; printf '\x16\x03\x01' >&3; cat <&3 >/dev/null)
-until_so grep -q "was refused: .* stopped half-way" mdm1.log
-# A client's certificate makes nobody a server.
+until_so grep -q "request denied: .* stopped half-way" mdm1.log
+# A client's certificate cannot register a server.
 sed "s|$dir/sds1|$dir/thief|; s|^tls_certificates.*|tls_certificates = \"$dir/sdc1/tls\"|; s|10.99.0.1:9|10.99.0.3:9|" sds1/sds.toml >thief.toml
-thief_is_noted() { ! "$pflex" sds --config thief.toml 2>thief.log && is_noted "wants to register as sds1"; }
+thief_is_noted() { ! "$pflex" sds --config thief.toml 2>thief.log && is_noted "cannot register as sds1"; }
 until_so thief_is_noted
 
-# The password of the beginning is somebody's. A certificate that is due is replaced while its process runs.
+# The initial admin password works.
 password=$(sed -n 's/.*"password": "\(.*\)".*/\1/p' first)
 mkdir trusted; cp mdm1/tls/ca-cert.pem trusted
-# A scraper needs nothing but the authority's certificate.
+# A scraper needs only the CA certificate.
 for port in 10.99.0.1:8001 10.99.0.1:9200; do
 	SSL_CERT_FILE=trusted/ca-cert.pem python3 -c '
 import sys, urllib.request
 print(urllib.request.urlopen(f"https://{sys.argv[1]}/metrics").read().decode())' $port | grep ^pflex_ >/dev/null
 done
 echo "$password" | PFLEX_TLS=$dir/trusted "$pflex" login admin --password-stdin --mdm 10.99.0.2:8001
-# Later starts look at no token. A certificate that is lost can be had again.
+# Later starts ignore the join token. A lost certificate can be reissued, and one that is due is renewed at run time.
 kill $server; wait $server || true
 rm sds2/tls/server-cert.pem
 "$pflex" cluster certify sds sds2 sds2/tls
@@ -192,14 +193,14 @@ echo 0 >sds2/tls/renew-at
 renewed() { ! cmp -s before sds2/tls/server-cert.pem; }
 until_so renewed
 until_so "$pflex" status --check
-# Processes that have not heard of another authority yet believe those that have its certificates.
+# After a CA rotation, processes that do not know the new CA yet still accept its certificates.
 "$pflex" cluster authority rotate >/dev/null
 "$pflex" sdc --join "$(token sdc)" --data-dir sdc2 --address 10.99.0.2 --set nbd=127.0.0.1:8006 2>sdc2.log &
 active() { "$pflex" sdc show sdc2 -o json | grep -q ACTIVE; }
 until_so active
 
-# A console reads the cluster by its own certificate, follows the authority, and is a stranger once its token is deleted.
-console_reads() { curl -s http://127.0.0.1:5000/health | tee health.log | grep -q 'an MDM leader answers'; }
+# A console authenticates by its own certificate, follows a CA rotation, and loses access once its token is deleted.
+console_reads() { curl -s http://127.0.0.1:5000/health | tee health.log | grep -q 'the MDM leader is reachable'; }
 until_so console_reads
 curl -si --insecure --data-urlencode "password=$password" -d user=admin https://127.0.0.1:5000/login >said
 grep -qi '^set-cookie: .*; Secure' said || { echo "no secure cookie over HTTPS: $(head -n 20 said)"; exit 1; }
@@ -212,19 +213,19 @@ until_so console_reads
 console_is_blind() { ! console_reads; }
 until_so console_is_blind
 
-# A capture has neither data nor secrets, and would have them if they could be heard.
+# Neither data nor secrets cross the network in plain text. The local traffic proves that the capture works.
 heard() { LC_ALL=C grep -aqF -- "$1" "$2"; }
 data=$(printf 'Z%.0s' $(seq 64))
 heard "$data" inside || { echo "the capture misses what was sent"; exit 1; }
 for secret in "$data" "$password" "${used%%@*}" "${invitation%%@*}"; do
 	[ ${#secret} -ge 8 ] || { echo "'$secret' is no secret"; exit 1; }
-	! heard "$secret" between || { echo "heard on the network: $secret"; exit 1; }
+	! heard "$secret" between || { echo "visible on the network: $secret"; exit 1; }
 done
 [ "$(stat -c %s between)" -gt 16777216 ] || { echo "the capture is too short to be whole"; exit 1; }
 echo "joined and well"
 "#;
 
-/// A cluster that knows nothing of TLS, as earlier builds made it, under IO.
+/// TLS migration under IO of a plain-text cluster, as older builds created it.
 const SECURING: &str = r#"
 export HOME=$dir PFLEX_MDM=10.99.0.1:8001,10.99.0.2:8001,10.99.0.3:8001
 well() { "$pflex" status --check; }
@@ -262,14 +263,14 @@ printf '%s\ndata_dir = "%s/sdc1"\n' "$mdms" "$dir" >sdc1.toml
 start sdc sdc1
 "$pflex" volume create db --size 64MiB >/dev/null
 "$pflex" volume map db sdc1 --wait --timeout 60s >/dev/null
-# One that only reads, and listens to nobody but browsers.
+# A read-only console, which listens only for browsers.
 "$pflex" key create console --role monitor --valid 1d -o name >key
 printf '%s\ndata_dir = "%s/mgmt1"\nkey_file = "%s/key"\n' "$mdms" "$dir" "$dir" >mgmt1.toml
 start mgmt mgmt1
 until_so well
 
-# Written and read again all the time; whatever fails says so. The lines are padded, or the pipe would hold thousands of commands that
-# the end of the story has to wait for.
+# Write and verify continuously. The lines are padded, or the pipe would hold thousands of commands that
+# the end of the script has to wait for.
 while [ ! -e enough ]; do
 	for at in 1 9 17 25 33 41 49; do
 		pattern=$((RANDOM % 80 + 1))
@@ -281,26 +282,26 @@ moved() { grep -c ' ops; ' io || true; }
 goes_on() { local before=$(moved); until [ "$(moved)" -gt $((before + 50)) ]; do sleep 0.1; done; }
 goes_on
 
-# Who is down holds up the others and is named, and nobody goes anywhere.
+# A process that is down blocks the TLS migration, and is named.
 stop sds3
 "$pflex" cluster secure --dry-run 2>said
-grep -q "sds3 would hold up the others" said || { echo "not foretold: $(cat said)"; exit 1; }
+grep -q "sds3 would block the TLS migration" said || { echo "the dry run did not name sds3: $(cat said)"; exit 1; }
 status=0; "$pflex" cluster secure --timeout 18s 2>said || status=$?
-[ $status = 7 ] && grep -q "wait for sds3" said || { echo "exit status $status: $(cat said)"; exit 1; }
+[ $status = 7 ] && grep -q "blocked by sds3" said || { echo "exit status $status: $(cat said)"; exit 1; }
 start sds sds3
-# Half of the way, and back.
+# Interrupt the migration, and undo it.
 "$pflex" cluster secure 2>half & half=$!
-# The run before may have taken the first step already, so this one must have spoken too.
+# The run before may have taken the first step already, so wait for this run's output too.
 begun() { [ -s half ] && grep -qx 'accept\|use' mdm1/tls/mode; }
 until_so begun
 kill $half; wait $half || true
 "$pflex" cluster secure --undo 2>said
-grep -q "plain text with one another, as before" said || { echo "not undone: $(cat said)"; exit 1; }
-[ "$(cat */tls/mode | sort -u)" = none ] || { echo "somebody stayed"; exit 1; }
+grep -q "between hosts is in plain text again" said || { echo "not undone: $(cat said)"; exit 1; }
+[ "$(cat */tls/mode | sort -u)" = none ] || { echo "a process is still using TLS"; exit 1; }
 goes_on
 
 "$pflex" cluster secure -o json >admin 2>said
-[ "$(cat {mdm,sds}[123]/tls/mode {sdc,mgmt}1/tls/mode | sort -u)" = require ] || { echo "somebody is missing: $(cat said)"; exit 1; }
+[ "$(cat {mdm,sds}[123]/tls/mode {sdc,mgmt}1/tls/mode | sort -u)" = require ] || { echo "a process does not require TLS: $(cat said)"; exit 1; }
 password=$(sed -n 's/.*"password": "\(.*\)".*/\1/p' admin)
 [ ${#password} -ge 20 ]
 python3 -c '
@@ -315,7 +316,7 @@ while True:
 ' &
 until_so test -e inside
 goes_on
-# Each of them comes back as it was, without a line in its configuration.
+# Each process keeps its TLS mode across a restart, without a configuration change.
 for restarted in mdm2 sds1; do
 	until_so well
 	stop $restarted
@@ -334,10 +335,10 @@ until_so qemu-io -r -f raw -c 'read -P 0x5a 56M 8M' nbd://127.0.0.1:8005/db
 heard() { LC_ALL=C grep -aqF -- "$1" "$2"; }
 data=$(printf 'Z%.0s' $(seq 64))
 heard "$data" inside || { echo "the capture misses what was sent"; exit 1; }
-! heard "$data" between || { echo "blocks are heard on the network"; exit 1; }
+! heard "$data" between || { echo "blocks are visible on the network"; exit 1; }
 [ "$(stat -c %s between)" -gt 16777216 ] || { echo "the capture is too short to be whole"; exit 1; }
 status=0; HOME=/nowhere "$pflex" volume list 2>said || status=$?
-[ $status = 5 ] && grep -q "speaks TLS" said || { echo "a stranger got exit status $status: $(cat said)"; exit 1; }
+[ $status = 5 ] && grep -q "requires TLS from other hosts" said || { echo "an unauthenticated caller got exit status $status: $(cat said)"; exit 1; }
 "$pflex" volume list -o name
 "$pflex" logout
 echo "$password" | "$pflex" login admin --password-stdin
@@ -394,8 +395,8 @@ reads
 reissued() { [ "$(field mgmt1 -serial)" != "$serial" ]; }
 until_so reissued
 field mgmt1 -ext subjectAltName | grep DNS:console.test
-fails_with "time of this token is over" cli sdc --join "$unused" --data-dir late
-PFLEX_TOKEN=$key fails_with "time of this token is over" cli volume list
+fails_with "this token has expired" cli sdc --join "$unused" --data-dir late
+PFLEX_TOKEN=$key fails_with "this token has expired" cli volume list
 cli key create nightly --role monitor --valid 90d >/dev/null
 serial=$(field sdc2 -serial)
 exec_by_clock sdc --config sdc2/sdc.toml --set nbd=127.0.0.1:8006 2>sdc2.log & process[sdc2]=$!
@@ -493,7 +494,7 @@ fn certificates(dir: &Path) {
     }
 }
 
-/// Runs a story in a network of its own. None: there can be none here.
+/// Runs a script in its own network namespace and returns its output, or `None` if namespaces are unavailable.
 fn told(story: &str, dir: &Path, logs: &[&str]) -> Option<String> {
     let has_namespaces =
         Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
@@ -542,7 +543,7 @@ fn a_cluster_in_plain_text_is_secured_by_one_command_while_io_goes_on() {
     assert!(said.contains("encrypted and well") && said.contains("db"), "{said}");
 }
 
-/// The story with `$faketime` set. None: that library is not installed.
+/// Returns the script with `$faketime` set, or `None` if that library is not installed.
 fn with_faketime(story: &str) -> Option<String> {
     let mut libraries =
         fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));

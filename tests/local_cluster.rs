@@ -1,4 +1,5 @@
-//! `up` and `down` with real processes: a small cluster is made, used, hurt, continued and wiped, by commands only.
+//! `up` and `down` with real processes: a small cluster is created, used, crashed, restarted and wiped through the
+//! command line.
 
 mod kit;
 
@@ -9,7 +10,7 @@ use std::{
 
 use pflex_jepsen::nbd::NbdClient;
 
-/// For a state that is waited for: a slow machine makes a test longer, not red.
+/// Timeout for an expected state. Generous, so that a slow machine does not fail a test.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 use kit::{Cluster, stderr};
@@ -22,14 +23,14 @@ fn is_empty(dir: &Path) -> bool {
 fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     let cluster = Cluster::start();
 
-    // Made: healthy, with the objects of the contract, reachable through context `local` alone.
+    // A new cluster is healthy, has the documented objects, and is reachable through context `local`.
     cluster.expect(0, "status --check");
     let json: serde_json::Value = serde_json::from_str(&cluster.expect(0, "cluster status")).expect("JSON");
     assert_eq!((json["leader"].as_u64(), json["health"].as_str()), (Some(1), Some("ok")));
     let volume: serde_json::Value = serde_json::from_str(&cluster.expect(0, "volume show demo -o json")).expect("JSON");
     assert_eq!((volume["size_bytes"].as_u64(), volume["mapped_to"][0].as_str()), (Some(1 << 30), Some("sdc1")));
 
-    // Used: each refusal with its status, and nothing changed by it.
+    // Each refused command has its exit status and changes nothing.
     assert_eq!(cluster.expect(0, "volume create db --size 64MiB -o name"), "db\n");
     cluster.expect(4, "volume create db --size 64MiB");
     cluster.expect(0, "volume create db --size 64MiB --if-not-exists");
@@ -47,7 +48,7 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     assert_eq!(cluster.expect(0, "volume list -o name"), "demo\n");
     assert_eq!(cluster.expect(0, "volume chunks demo --count 3 -o csv").lines().count(), 4);
 
-    // Every list and show in every format; JSON and CSV of the same rows.
+    // Every list and show command works in every format, and JSON and CSV have the same rows.
     for words in
         ["domain list", "pool list", "sds list", "sdc list", "device list", "volume list", "token list", "health"]
     {
@@ -72,15 +73,15 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     cluster.expect(0, "sds remove sds9 --yes");
     cluster.expect(3, "sds remove sds9 --yes");
 
-    // Completed: names of live objects, and nothing at all when nobody answers.
+    // Completion offers the names of existing objects, and nothing if no MDM answers.
     assert_eq!(cluster.complete(&["volume", "show", ""]), ["demo"]);
     assert_eq!(cluster.complete(&["volume", "map", "demo", ""]), ["sdc1"]);
     assert_eq!(cluster.complete(&["volume", "create", "x", "--pool", ""]), ["default"]);
     assert_eq!(cluster.complete(&["sds", "show", "sds"]), ["sds1", "sds2"]);
     assert_eq!(cluster.complete(&["volume", "--mdm", "127.0.0.1:9", "show", ""]), [""; 0]);
 
-    // Hurt: a death is seen at once, before the MDM notices it. `up` starts what was killed and nothing else, and is not
-    // content with what the MDM remembers of the previous life.
+    // `status` sees a crash before the MDM does. `up` starts only the killed processes, and waits for their new
+    // incarnations instead of trusting the MDM's outdated state.
     let untouched = cluster.pid("sds2");
     let (incarnation, registrations) = (cluster.incarnation("sds1"), cluster.registrations("sdc1"));
     cluster.kill("sds1");
@@ -94,12 +95,12 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     assert!(cluster.registrations("sdc1") > registrations, "`up` ended before the client was back");
     cluster.expect(0, "status --check");
 
-    // Hurt for longer: what it held is to be filled again, and that waits for it. No command made the rebuild.
+    // A longer outage creates a rebuild automatically, which waits for the server to return.
     assert_eq!(cluster.json("rebuild list --unfinished -o json").as_array().map(Vec::len), Some(0));
     cluster.kill("sds1");
     let waits = cluster.until("rebuild list --unfinished", |rows| rows[0]["state"] == "waiting");
     let words = format!(
-        "sds1 is DOWN; no other fault domain has a device in service for {} copies",
+        "server sds1 is down; no other fault domain has a device in service for {} replicas",
         waits[0]["copies_left"].as_u64().expect("a count")
     );
     assert_eq!(waits[0]["waits_for"], serde_json::json!([words]), "{waits}");
@@ -111,16 +112,16 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     cluster.expect(3, "rebuild list --pool nowhere");
     cluster.expect(0, "status --check");
 
-    // Started by hand at the same moment: whichever comes first runs, and `up` is content with it.
+    // A manual start races with `up`: the first process wins, and `up` accepts either.
     cluster.kill("sds1");
     let by_hand = cluster.by_hand("sds1");
     cluster.up(0);
-    // Its end may be seen before its return or not; either way all is well by itself.
+    // The MDM may or may not notice the crash before the restart. Either way the cluster recovers.
     cluster.until_well("status --check");
     drop(by_hand);
     cluster.up(0);
 
-    // The MDM dead: no leader, and it says so in time. Its store lost: never made again (S18).
+    // Without the MDM, commands fail within their timeout. A lost store is never recreated (S18).
     cluster.kill("mdm1");
     cluster.expect(6, "volume create x --size 4KiB --timeout 1s");
     let (data, aside) = (cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/aside"));
@@ -131,13 +132,13 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     assert!(!data.exists(), "a lost store stays lost");
     std::fs::rename(&aside, &data).expect("the directory is as before");
 
-    // Continued: all of it down and up again.
+    // Restart the whole cluster.
     cluster.expect(0, &format!("down --dir {}", cluster.dir().display()));
     assert_eq!(cluster.pid("sds1"), None, "a clean end leaves no pid");
     cluster.up(0);
     assert_eq!(cluster.expect(0, "volume list -o name"), "demo\n");
 
-    // Wiped: asked first, then gone, and the context with it.
+    // Wiping needs confirmation, and removes the context too.
     cluster.expect(2, &format!("down --wipe --dir {}", cluster.dir().display()));
     cluster.expect(0, "status --check");
     cluster.expect(0, &format!("down --wipe --yes --dir {}", cluster.dir().display()));
@@ -145,7 +146,8 @@ fn a_cluster_is_made_used_hurt_continued_and_wiped() {
     cluster.expect(2, "volume list");
 }
 
-/// `up` starts what is this directory's and belongs to the cluster, and waits for nothing that somebody else has to mend.
+/// `up` starts only this directory's processes that still belong to the cluster, and does not wait for problems that it
+/// cannot fix.
 #[test]
 fn up_leaves_removed_servers_alone_and_waits_for_none_of_others() {
     let cluster = Cluster::start_of("--mdm 1 --sds 3 --sdc 1");
@@ -156,7 +158,7 @@ fn up_leaves_removed_servers_alone_and_waits_for_none_of_others() {
     assert!(stderr(&output).contains("sds3 was removed from the cluster"), "{}", stderr(&output));
     assert_eq!(cluster.pid("sds3"), None);
     let output = cluster.up(0);
-    assert!(stderr(&output).contains("everything runs already"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("all processes are already running"), "{}", stderr(&output));
 
     cluster.expect(0, "domain create other");
     cluster.expect(0, "pool create empty --domain other");
@@ -171,7 +173,7 @@ fn up_leaves_removed_servers_alone_and_waits_for_none_of_others() {
 }
 
 impl Cluster {
-    /// Waits until what a command prints as JSON is as `wanted`; a command that fails is asked again.
+    /// Polls a command until its JSON output satisfies `wanted`. Failures are retried.
     fn until(&self, words: &str, wanted: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -185,7 +187,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until a command ends well.
+    /// Polls a command until it succeeds.
     fn until_well(&self, words: &str) {
         let deadline = Instant::now() + PATIENCE;
         while self.run(words, &[]).status.code() != Some(0) {
@@ -217,8 +219,8 @@ fn all_groups(rows: &serde_json::Value, wanted: impl Fn(&serde_json::Value) -> b
     rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(wanted))
 }
 
-/// S19: a copy that left its groups after the backup counts as in sync in the backup. What was written since must not be
-/// lost by that. S12: and what is lost for good is given up by name only.
+/// S19: a replica that fell out of sync after the backup is still in sync in the backup, and a restore must not lose
+/// later writes because of that. S12: data is given up only by an explicit forced promotion.
 #[test]
 fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     let cluster = Cluster::start();
@@ -227,12 +229,12 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     cluster.expect(0, &format!("cluster backup {backup}"));
     let generation = cluster.json("cluster status -o json")["generation"].as_u64();
 
-    // sds2 dies and leaves every group; then something is acknowledged that it does not have.
+    // sds2 dies and leaves every in-sync set, and then misses an acknowledged write.
     cluster.kill("sds2");
     cluster.until("pg list", |rows| all_groups(rows, |pg| pg["in_sync"].as_array().is_some_and(|m| m.len() == 1)));
     cluster.write(2);
 
-    // The MDM is lost, and begins again from the backup, in which sds2 is in sync. sds1 and the client run on.
+    // Restore the MDM from the backup, in which sds2 is in sync. sds1 and the client keep running.
     cluster.kill("mdm1");
     std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("its process is dead");
     let config = cluster.dir().join("mdm1/config.toml").display().to_string();
@@ -250,12 +252,12 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     cluster.until_well("status --check");
     assert_eq!(cluster.read(), 2);
 
-    // Both copies are equal again: the other one serves the same.
+    // The replicas are equal again, so sds2 alone serves the same data.
     cluster.kill("sds1");
     assert_eq!(cluster.read(), 2);
     cluster.write(3);
 
-    // Now the server with the only in-sync copy dies, and comes back without its data.
+    // Now the server with the only in-sync replica dies, and returns without its data.
     drop(stale);
     cluster.until("pg list", |rows| all_groups(rows, |pg| pg["state"] == "unavailable"));
     let old = cluster.by_hand("sds1");
@@ -265,7 +267,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     let pg = chunk[0]["pg"].as_str().expect("a chunk is in a group").to_owned();
     std::fs::remove_dir_all(cluster.dir().join("sds2/data/sds_local.db")).expect("its process is dead");
     let _emptied = cluster.by_hand("sds2");
-    // It may be the last copy of something, so only an operator gives it up.
+    // The device may hold the last replica of a PG, so only an operator can reset it.
     let devices = cluster.until("device list --sds sds2", |rows| rows[0]["refused"].is_string());
     let id = devices[0]["id"].as_u64().expect("a number");
     cluster.expect(0, &format!("device reset {id} --dry-run"));
@@ -278,7 +280,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     cluster.expect(0, &format!("pg force-promote {pg} --copy sds1 --yes"));
     assert_eq!(cluster.read(), 2, "what only the lost copy had is lost, the rest is there");
     let events = cluster.expect(0, "event list --severity critical");
-    assert!(events.contains("promoted by force"), "{events}");
+    assert!(events.contains("forced promotion of the replica on device"), "{events}");
     cluster.write(4);
     cluster.until(&format!("pg show {pg}"), |pg| pg["state"] == "active");
     drop(old);

@@ -1,4 +1,4 @@
-//! `docs/METRICS.md` against the tables of instruments that it is made of.
+//! Checks `docs/METRICS.md` against the instrument tables from which it is generated.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::{collections::BTreeSet, fs, path::Path};
@@ -8,7 +8,7 @@ use pflex_common::telemetry::{
     metrics::{Kind, Table, openmetrics, page},
 };
 
-/// Those of every process, and then one of each component that has any.
+/// Returns the tables common to all processes, then those of each component.
 fn tables() -> Vec<Table> {
     let components = [pflex_mdm::metrics::TABLE, pflex_sds::metrics::TABLE, pflex_sdc::metrics::TABLE];
     telemetry::tables().into_iter().chain(components).collect()
@@ -25,7 +25,7 @@ fn the_page_is_the_sources() {
     assert!(fs::read_to_string(&path).unwrap() == page, "docs/METRICS.md is out of date: run `make metrics-page`");
 }
 
-/// By the general rules of OpenTelemetry for names and units, and so that no two are one in Prometheus.
+/// Names and units follow the OpenTelemetry conventions, and no two instruments map to the same Prometheus name.
 #[test]
 fn names_and_units_are_well_formed() {
     let mut series = BTreeSet::new();

@@ -1,5 +1,5 @@
-//! A server comes and gets its share, and another one is drained and removed, under IO: no operation fails, no block is
-//! other than it was written, and no group ever has fewer copies than it should have.
+//! Rebalancing and draining under IO: one server is added and another is removed. No operation fails, all data stays
+//! intact, and no PG is ever degraded.
 
 mod kit;
 
@@ -10,7 +10,7 @@ use kit::{
 use serde_json::Value;
 
 const KEPT: u64 = 64;
-/// Groups that device `from` led and that `to` has a copy of in its stead.
+/// Counts the PGs whose primary was on device `from`, and whose replica has moved from there to `to`.
 fn led_and_moved(before: &Value, after: &Value, from: &str, to: &str) -> usize {
     let has = |row: &Value, device: &str| row["in_sync"].as_array().is_some_and(|on| on.iter().any(|on| on == device));
     let (before, after) = (before.as_array().expect("a list"), after.as_array().expect("a list"));
@@ -23,7 +23,7 @@ fn all_whole(rows: &Value) -> bool {
     rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(whole))
 }
 
-/// Starts a server beside those of `up`: its configuration is that of the third, under the next name and ports.
+/// Starts a fourth server, with the configuration of the third under the next name and ports.
 fn add_server(cluster: &Cluster) -> ByHand {
     cluster.expect(0, "sds add sds4 --domain default");
     let dir = cluster.dir();
@@ -45,21 +45,21 @@ fn a_server_comes_and_another_one_goes_and_nothing_is_ever_missing() {
     keep(&mut reader, KEPT);
     let _fourth = under_io(&cluster, || {
         let fourth = add_server(&cluster);
-        // 128 copies and 64 leads for four servers.
+        // Four servers share 128 replicas and 64 primaries.
         let has_its_share = |row: &Value| number(row, "pgs_in_sync") >= 30 && number(row, "pgs_primary") >= 12;
         until(&cluster, "sds show sds4", has_its_share);
         until(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
         cluster.expect(0, "sds drain sds1 --wait --timeout 120s");
         until(&cluster, "sds show sds1", |row| number(row, "pgs_in_sync") == 0 && row["draining"] == true);
         cluster.expect(0, "sds remove sds1 --yes");
-        // One device of a server goes to the other one there, among others.
+        // Draining a device moves some of its replicas to the other device of the same server.
         let rows = cluster.json("device list --sds sds2 -o json");
         let (device, sibling) = (number(&rows[0], "id"), number(&rows[1], "id"));
         let before = cluster.json("pg list -o json");
         cluster.expect(0, &format!("device drain {device} --wait --timeout 120s"));
         let after = cluster.json("pg list -o json");
         let within = led_and_moved(&before, &after, &format!("sds2/{device}"), &format!("sds2/{sibling}"));
-        // Filled over a connection of the server to its own address.
+        // Such a resync uses a connection from the server to its own address.
         assert!(within > 0, "no copy that its device led moved to the other device of its server");
         cluster.expect(0, &format!("device remove {device} --yes"));
         fourth
@@ -90,7 +90,7 @@ fn a_server_is_stopped_in_protected_maintenance_and_no_group_ever_lacks_a_copy()
         assert!(all_whole(&cluster.json("pg list -o json")), "all copies are elsewhere");
         let again = cluster.by_hand("sds1");
         cluster.expect(0, "sds maintenance exit sds1 --wait --timeout 120s");
-        // Every group has a copy on two of three servers: 128 copies.
+        // Three servers share 128 replicas.
         until(&cluster, "sds show sds1", |row| number(row, "pgs_in_sync") >= 40 && row["draining"] == false);
         until(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
         again
@@ -100,7 +100,7 @@ fn a_server_is_stopped_in_protected_maintenance_and_no_group_ever_lacks_a_copy()
     let jobs = cluster.json("rebuild list -o json");
     let kinds: Vec<&str> = jobs.as_array().expect("a list").iter().filter_map(|job| job["kind"].as_str()).collect();
     assert!(!kinds.contains(&"rebuild"), "a copy was missing: {jobs}");
-    // Two servers cannot keep two copies apart without one of them.
+    // With sds2 in maintenance, sds3 alone cannot hold both replicas of a PG.
     cluster.expect(0, "sds maintenance enter sds2");
     cluster.expect(4, "sds maintenance enter sds1 --protected");
 }

@@ -1,5 +1,5 @@
-//! A cluster that an earlier build made, whose directories count from 0: it is started, grown, stopped and wiped under them, and
-//! nobody takes one of its processes for another.
+//! A local cluster from an older build, whose directories are numbered from 0, can be started, grown, stopped and wiped
+//! without mixing up its processes.
 
 mod kit;
 
@@ -7,7 +7,7 @@ use std::path::Path;
 
 use kit::{Cluster, stderr};
 
-/// As that build left it before anything was made.
+/// Writes the marker file as that build left it before creating any process.
 fn prepare(dir: &Path, port_offset: u16) {
     std::fs::create_dir_all(dir).expect("a directory");
     let text = format!(
@@ -30,10 +30,10 @@ fn a_cluster_whose_directories_count_from_zero_goes_on_under_them() {
     let cluster = Cluster::start_in("", prepare);
     let dir = cluster.dir();
     assert_eq!(entries(&dir), ["cluster.toml", "lock", "mdm0", "sdc0", "sds0", "sds1"]);
-    let told = format!("{0}/sds0 has server sds1, {0}/sds1 has sds2", dir.display());
+    let told = format!("{0}/sds0 holds server sds1, {0}/sds1 holds sds2", dir.display());
     assert!(cluster.expect(0, "status").contains(&told));
 
-    // The process is named with its directory, and what dies there is what the MDM misses.
+    // Messages name the process together with its directory: directory `sds1` holds server sds2.
     cluster.kill("sds1");
     let screen = cluster.expect(8, "status --check");
     assert!(screen.contains("sds sds2: "), "{screen}");
@@ -41,7 +41,7 @@ fn a_cluster_whose_directories_count_from_zero_goes_on_under_them() {
     assert!(stderr(&output).contains("starting sds2 (in sds1/)\n"), "{}", stderr(&output));
     assert!(stderr(&output).contains(&told), "{}", stderr(&output));
 
-    // So does the configuration of an MDM whose keys were spelled otherwise then.
+    // An MDM configuration with the old key spellings still works.
     let config = dir.join("mdm0/config.toml");
     let text = std::fs::read_to_string(&config).expect("it is there");
     let older = text.replace("\ndata_dir = ", "\ndir = ").replace("\npid_file = ", "\npid-file = ");
@@ -51,7 +51,7 @@ fn a_cluster_whose_directories_count_from_zero_goes_on_under_them() {
     let output = cluster.up(0);
     assert!(stderr(&output).contains("starting mdm1 (in mdm0/)\n"), "{}", stderr(&output));
 
-    // New servers follow the old ones.
+    // New servers continue the old numbering.
     let grown = cluster.run("up --sds 3 --dir", &[&dir.display().to_string()]);
     assert_eq!(grown.status.code(), Some(0), "{}", stderr(&grown));
     assert!(stderr(&grown).contains("starting sds3 (in sds2/)\n"), "{}", stderr(&grown));

@@ -1,4 +1,4 @@
-//! What operators do and strangers try while real processes serve IO.
+//! Operator actions and garbage on the ports while real processes serve IO.
 
 mod kit;
 
@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const BLOCK: u64 = 4_096;
 const BLOCKS: u64 = 1_024;
 
-/// Writes and reads back until told to stop; every operation must succeed and every block be as it was written.
+/// Writes and reads back until `over` is set. Every operation must succeed and every block must match.
 fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = NbdClient::open(cluster.at(8005), "demo", PATIENCE).expect("the volume is exported");
     let mut block = vec![0; BLOCK as usize];
@@ -35,7 +35,7 @@ fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     }
 }
 
-/// The generations of the secret: number and state.
+/// Returns the id and state of each generation of the secret.
 fn keys(cluster: &Cluster) -> Vec<(u64, String)> {
     let status = cluster.json("cluster status");
     let keys = status["keys"].as_array().expect("a list");
@@ -44,7 +44,7 @@ fn keys(cluster: &Cluster) -> Vec<(u64, String)> {
     keys.iter().map(|key| (number(key), state(key))).collect()
 }
 
-/// The whole way: made, signing, the old one gone a token's life later; a minute and some seconds.
+/// A full rotation, until the old secret is dropped one token lifetime later. Takes a little over a minute.
 #[test]
 fn the_secret_is_rotated_under_io_and_no_operation_fails() {
     let cluster = Cluster::start_of("--mdm 3 --sds 2 --sdc 1");
@@ -70,7 +70,7 @@ fn the_secret_is_rotated_under_io_and_no_operation_fails() {
         println!("signing after {} ms", began.elapsed().as_millis());
         wait(&[(2, "signing")]);
         println!("the old one is gone after {} ms", began.elapsed().as_millis());
-        // Tokens of the new generation are what IO runs on now.
+        // IO now uses tokens of the new generation.
         let before = done.load(Ordering::Relaxed);
         let tokens = cluster.json("token list -o json");
         assert_eq!(tokens[0]["key_id"].as_u64(), Some(2), "{tokens}");
@@ -92,7 +92,7 @@ fn the_secret_is_rotated_under_io_and_no_operation_fails() {
     cluster.expect(3, "token show 999999999");
 }
 
-/// Nothing of a client is executed once its approval is gone, and it goes on by itself when it is back.
+/// A client's IO stops when its approval is revoked, and resumes when it is approved again.
 #[test]
 fn a_client_without_approval_has_no_io() {
     let cluster = Cluster::start_of("--mdm 1 --sds 2 --sdc 1");
@@ -142,7 +142,7 @@ fn garbage_on_every_port_disturbs_nobody() {
                 };
                 garbage.extend((0..2_048_u64).map(|byte| (byte.wrapping_mul(0x9e37_79b9 + n) >> 7) as u8));
                 let Ok(mut connection) = TcpStream::connect(cluster.at(port)) else { panic!("port {port} refuses") };
-                // It may be cut off before it has said everything.
+                // The server may close the connection before everything is sent.
                 drop(connection.write_all(&garbage));
                 held.push(connection);
             }
@@ -196,7 +196,8 @@ fn five_mdms_lose_two_by_sigkill_and_tell_the_truth() {
     assert!(members().iter().all(|(_, _, state)| state == "up"));
 }
 
-/// Announced, stopped, started, and back: nothing is moved, no operation fails, and a second one may not go meanwhile.
+/// A server enters maintenance, restarts and exits maintenance. No data moves, no operation fails, and a second server
+/// cannot enter maintenance meanwhile.
 #[test]
 fn a_server_is_down_for_maintenance_and_io_goes_on() {
     let cluster = Cluster::start();
@@ -219,7 +220,7 @@ fn a_server_is_down_for_maintenance_and_io_goes_on() {
         cluster.kill("sds1");
         let began = Instant::now();
         while cluster.json("rebuild list --unfinished -o json")[0]["waits_for"]
-            != serde_json::json!(["sds1 is in maintenance"])
+            != serde_json::json!(["server sds1 is in maintenance"])
         {
             assert!(began.elapsed() < PATIENCE, "its copies are not missed");
             std::thread::sleep(Duration::from_millis(100));
@@ -236,7 +237,7 @@ fn a_server_is_down_for_maintenance_and_io_goes_on() {
     cluster.expect(4, "sds maintenance exit sds1");
 }
 
-/// Whether a port speaks HTTP/2: the first frame of a server is its settings.
+/// Whether a port speaks HTTP/2, in which a server's first frame is SETTINGS.
 fn greets(address: std::net::SocketAddr) -> std::io::Result<bool> {
     use std::io::Read as _;
     let mut stream = TcpStream::connect(address)?;
@@ -257,14 +258,14 @@ fn a_flood_of_the_management_port_disturbs_neither_the_control_port_nor_io() {
         for _ in 0..FLOOD {
             held.push(TcpStream::connect(management).expect("it listens"));
         }
-        // Those beyond its places are closed at once, and the others when they have not greeted.
+        // Connections over the limit are closed at once, and the others when their handshake times out.
         for _ in 0..20 {
             assert!(greets(control).expect("the control port answers"));
         }
         let rows = cluster.json("sds list -o json");
         assert!(rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["alive"] == true)), "{rows}");
     });
-    // And the port itself is well when it is over.
+    // The management port recovers after the flood.
     let deadline = Instant::now() + kit::io::PATIENCE;
     while !greets(management).unwrap_or(false) {
         assert!(Instant::now() < deadline, "the management port never came back");

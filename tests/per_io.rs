@@ -1,4 +1,5 @@
-//! A volume in per-io mode, in real processes: each operation has a token of its own, and faults are a pause as in lease mode (S21).
+//! A volume in per-io token mode, with real processes: each operation has its own token, and faults only pause IO, as
+//! in lease mode (S21).
 
 mod kit;
 
@@ -22,7 +23,7 @@ use pflex_proto::{
 
 const VOLUME: &str = "single";
 
-/// Writes each block and reads it back until told to stop.
+/// Writes each block and reads it back until `over` is set.
 fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = disk_of(cluster, VOLUME);
     for n in 0_u64.. {
@@ -42,7 +43,7 @@ fn each_operation_of_a_per_io_volume_has_its_own_token_through_faults() {
     cluster.expect(0, "volume create single --size 64MiB --token-mode per-io");
     cluster.expect(0, "volume map single sdc1 --wait");
     let mut first = disk_of(&cluster, VOLUME);
-    // Over chunk borders, in parts of blocks, zeros, holes, and what reads only.
+    // An unaligned write that crosses chunk boundaries.
     let across: Vec<u8> = (0..3 * MIB).map(|at| (at / 977) as u8).collect();
     first.write(MIB / 2 + 123, &across, true).expect("a write of four chunks");
     let mut read = vec![0; across.len()];
@@ -79,10 +80,10 @@ fn each_operation_of_a_per_io_volume_has_its_own_token_through_faults() {
     });
     cluster.up(0);
     let audit = cluster.expect(0, "token audit");
-    assert!(audit.contains("holds"), "{audit}");
+    assert!(audit.contains("intact"), "{audit}");
 }
 
-/// A client that signs what it likes, with one session at the device of sds1.
+/// A client that signs its own tokens, with one session at the device of sds1.
 struct Client {
     forger: Forger,
     secret: Secret,
@@ -94,7 +95,7 @@ struct Client {
 }
 
 impl Client {
-    /// `boot` is higher with each.
+    /// `boot` must increase with each call.
     fn open(cluster: &Cluster, spy: &Spy, boot: u64) -> Self {
         let (key, bytes) = spy.secrets()[0];
         let secret = Secret::new(KeyId(key), &bytes);
@@ -159,13 +160,13 @@ impl Client {
     }
 }
 
-/// The epoch of each group.
+/// Returns the epoch of each PG.
 fn epochs(cluster: &Cluster) -> Vec<u64> {
     let groups = cluster.json("pg list -o json");
     groups.as_array().expect("a list").iter().map(|group| number(group, "epoch")).collect()
 }
 
-/// What was used before a restart is void after it, so that a server need not remember it (S21).
+/// A restart invalidates all earlier tokens, so a server need not persist which ones were used (S21).
 #[test]
 fn a_token_is_taken_once_and_not_by_the_next_life_of_its_device() {
     let cluster = Cluster::start_of("--mdm 3 --sds 3 --sdc 1");
@@ -186,14 +187,14 @@ fn a_token_is_taken_once_and_not_by_the_next_life_of_its_device() {
     let spare = client.sign(ids.next().expect("enough"), chunk, before);
 
     cluster.kill("sds1");
-    // Not by `up`, which would wait until the cluster is well: the spy is a server that has fallen silent.
+    // `up` would wait for a healthy cluster, which never happens because the spy sends no heartbeats.
     let _back = cluster.by_hand("sds1");
     let now = eventually("it is back", || Some(cluster.incarnation("sds1")).filter(|now| *now > before));
     let mut client = Client::open(&cluster, &spy, 2);
     for (token, what) in [(&used, "used before"), (&spare, "of before")] {
         assert_eq!(client.read(&groups, chunk, token), Err(RefusalCode::NotReady), "{what}");
     }
-    // One for this life is taken, whoever leads the group by now.
+    // A token for the new incarnation is accepted, whichever replica is the primary by now.
     let fresh = client.sign(ids.next().expect("enough"), chunk, now);
     let taken = client.read(&groups, chunk, &fresh);
     assert_ne!(taken, Err(RefusalCode::NotAllowed));

@@ -1,5 +1,5 @@
-//! A client that reaches only one of three servers: people are told which client, volume and server, and how long IO has waited;
-//! leads go where it reaches them; and nobody else notices.
+//! A client reaches only one of three servers. The cluster reports the client, volume, server and stall time, moves
+//! primaries to servers that the client reaches, and keeps serving other clients.
 
 mod kit;
 
@@ -17,7 +17,7 @@ use kit::{
 use pflex_jepsen::nbd::NbdClient;
 use serde_json::Value;
 
-/// One block in each of so many chunks: groups of every server are among them.
+/// One block in each of this many chunks reaches every server.
 const CHUNKS: u64 = 64;
 
 fn write_all(disk: &mut NbdClient, stamp: u64) {
@@ -26,7 +26,7 @@ fn write_all(disk: &mut NbdClient, stamp: u64) {
     }
 }
 
-/// Ends the writers, one by its flag and the other by a network that is whole again.
+/// Stops both writers on drop: one by its flag, the other by healing the network.
 struct End<'a>(&'a AtomicBool, [&'a Relay; 2]);
 
 impl Drop for End<'_> {
@@ -40,7 +40,7 @@ fn open(cluster: &Cluster, port: u16, volume: &str) -> NbdClient {
     eventually(&format!("{volume} is exported"), || NbdClient::open(cluster.at(port), volume, PATIENCE).ok())
 }
 
-/// The reasons of status that are about clients.
+/// Returns the status reasons that are about clients.
 fn of_clients(status: &Value) -> Vec<String> {
     let reasons = status["reasons"].as_array().into_iter().flatten();
     let of_clients =
@@ -54,7 +54,7 @@ fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reac
     cluster.expect(0, "volume create near --size 64MiB");
     cluster.expect(0, "volume map near sdc2 --wait");
 
-    // sdc1 sees sds2 and sds3 through relays, and the MDM through one that says so.
+    // sdc1 reaches sds2 and sds3 through relays, and the MDM through a relay that substitutes their addresses.
     let data = |server: u16| cluster.at(9_700 + server);
     let (second, third) = (Relay::to(data(1), vec![]), Relay::to(data(2), vec![]));
     let mdm = cluster.at(8_001);
@@ -64,7 +64,7 @@ fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reac
     let text = std::fs::read_to_string(&config).expect("it has one");
     let text = text.replace(&mdm.to_string(), &to_mdm.address().to_string());
     std::fs::write(&config, text).expect("it is ours");
-    // It may remember the MDM's own address.
+    // The remembered MDM address would bypass the relay.
     drop(std::fs::remove_file(cluster.dir().join("sdc1/data/mdms")));
     let _client = cluster.by_hand("sdc1");
     let mut disk = open(&cluster, 8_005, "demo");
@@ -73,7 +73,7 @@ fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reac
 
     let over = AtomicBool::new(false);
     let longest = thread::scope(|scope| {
-        // The other client reaches everybody, and does not stop.
+        // The other client reaches all servers, and must not stall.
         let near = scope.spawn(|| {
             let (mut disk, mut longest) = (open(&cluster, 8_015, "near"), Duration::ZERO);
             for stamp in 1.. {
@@ -92,25 +92,26 @@ fn a_client_that_reaches_one_server_of_three_is_named_and_served_by_whom_it_reac
             write_all(&mut disk, 200);
             disk
         });
-        // Whatever fails here, both writers end.
+        // Stop both writers even if an assertion fails.
         let _end = End(&over, [&second, &third]);
-        // Some groups have both their copies where it does not reach: their IO waits, and nothing says that all is well.
+        // Some PGs have both replicas on unreachable servers. Their IO stalls, and the cluster must report it.
         let waits = |why: &Value| {
             let causes = why[0]["causes"].as_array().cloned().unwrap_or_default();
             let names = |cause: &Value| {
                 let what = cause["what"].as_str().unwrap_or_default();
-                what.starts_with("sdc sdc1 does not reach sds sds") && what.contains("IO of volume demo has waited")
+                what.starts_with("client sdc1 cannot reach server sds")
+                    && what.contains("IO to volume demo has been stalled")
             };
             why[0]["state"] == "waiting" && causes.iter().any(names)
         };
         until(&cluster, "why volume demo", waits);
         until(&cluster, "status", |status| status["health"] == "degraded" && of_clients(status).len() == 2);
         let is_told =
-            |event: &Value| event["what"].as_str().is_some_and(|what| what.contains("does not reach sds sds"));
+            |event: &Value| event["what"].as_str().is_some_and(|what| what.contains("cannot reach server sds"));
         until(&cluster, "event list", |events| events.as_array().is_some_and(|events| events.iter().any(is_told)));
         assert!(!far.is_finished(), "what waits does not fail");
 
-        // One of the two is back: every group has a copy that the client reaches, which leads it.
+        // One server is reachable again, so every PG has a reachable replica, which becomes its primary.
         third.fall_silent(false);
         let mut disk = far.join().expect("all is written");
         let began = Instant::now();

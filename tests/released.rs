@@ -1,5 +1,5 @@
-//! What users stored with a released build opens whole in this one. `tests/released/` has a small cluster of each build that wrote
-//! another format, as `pflex down` left it, under the commit that it was built from.
+//! Data written by a released build opens intact in this one. `tests/released/` has a small stopped cluster for each
+//! build with a different format, named after its commit.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -13,7 +13,7 @@ use std::{
 
 use pflex_jepsen::nbd::NbdClient;
 
-/// Where the samples were made, by `scripts/released-sample.sh`.
+/// The directory in which `scripts/released-sample.sh` created the samples.
 const MADE_IN: &str = "/tmp/released";
 const MIB: usize = 1 << 20;
 
@@ -21,7 +21,7 @@ fn unpack(sample: &str, into: &Path) {
     let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(sample);
     let unpacked = Command::new("tar").arg("-xzf").arg(sample).arg("-C").arg(into).status().unwrap();
     assert!(unpacked.success());
-    // Directories are named in configurations.
+    // The configurations contain absolute paths.
     for entry in fs::read_dir(into).unwrap() {
         let config = entry.unwrap().path().join("config.toml");
         if let Ok(text) = fs::read_to_string(&config) {
@@ -80,8 +80,8 @@ impl Drop for Sample {
     }
 }
 
-/// The sample has all that it had, takes today's formats, and has all of it again after a restart. Its port offset is below those of
-/// the other tests.
+/// Checks that the sample has all its data, upgrades to the current formats, and still has its data after a restart.
+/// Its port offset is below those of the other tests.
 fn goes_on(commit: &str, port_offset: u16, users: &str, release: &str) {
     let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
     unpack(&format!("{commit}.tar.gz"), sample.dir.path());
@@ -125,7 +125,7 @@ fn goes_on(commit: &str, port_offset: u16, users: &str, release: &str) {
     }
 }
 
-/// Some builds of 0.1.0 cannot read compressed tables, and there would be no way back to them.
+/// Some builds of 0.1.0 cannot read compressed tables, so compression would prevent a downgrade.
 fn assert_uncompressed(store: &Path) {
     let names = fs::read_dir(store).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let options = fs::read_to_string(store.join(names.filter(|name| name.starts_with("OPTIONS-")).max().unwrap()));

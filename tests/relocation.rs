@@ -1,4 +1,4 @@
-//! Volumes move to another pool under IO and while processes are killed, and their layers outlive the loss of the MDMs.
+//! Volume moves between pools, under IO and while processes are killed. Their layers survive the loss of the MDMs.
 
 mod kit;
 
@@ -9,10 +9,10 @@ use kit::{
 use pflex_jepsen::nbd::NbdClient;
 
 const KEPT: u64 = 48;
-/// A block that the writer leaves alone, and that differs from snapshot to snapshot.
+/// The offset of a block that differs in each snapshot, outside the background writer's range.
 const MARK: u64 = WRITTEN + MIB / 2;
 
-/// Makes the pool `other` of one copy, on a server `sds3` beside the two of `up`.
+/// Creates the single-replica pool `other` on a new server `sds3`.
 fn add_pool(cluster: &Cluster, policy: &str, device_bytes: u64) -> ByHand {
     cluster.expect(0, &format!("pool create other --domain default --copies 1 --pgs 16 --write-policy {policy}"));
     cluster.expect(0, "sds add sds3 --domain default");
@@ -45,7 +45,8 @@ fn expect_marked(cluster: &Cluster, volume: &str, stamp: u64) {
     expect_block(&mut disk, MARK, stamp);
 }
 
-/// `demo` has the mark 3, its snapshot `a` and the clone `copy` of that have 1, and its snapshot `b` has it trimmed.
+/// Leaves mark 3 in `demo`, mark 1 in its snapshot `a` and in that snapshot's clone `copy`, and a trimmed mark in
+/// snapshot `b`.
 fn make_history(cluster: &Cluster) -> NbdClient {
     let mut disk = disk(cluster);
     keep(&mut disk, KEPT);
@@ -99,7 +100,7 @@ fn a_move_goes_on_when_its_target_a_source_and_the_leader_are_killed() {
         third
     });
     expect_history(&cluster);
-    // Nothing of it is read from the old pool any more.
+    // The volume no longer depends on the old pool.
     cluster.kill("sds2");
     expect_marked(&cluster, "demo", 3);
 }
@@ -139,7 +140,7 @@ fn back_up(cluster: &Cluster) -> String {
     backup
 }
 
-/// The only MDM loses its store, and starts again from a backup.
+/// Removes the only MDM's store, and restores it from a backup.
 fn restore(cluster: &Cluster, backup: &str) -> ByHand {
     cluster.kill("mdm1");
     std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("its process is dead");
@@ -200,7 +201,7 @@ fn a_volume_survives_the_restore_on_a_device_that_went_to_a_new_pool() {
 fn layers_of_after_the_backup_return_with_servers_that_were_given_up() {
     let cluster = Cluster::start();
     let backup = back_up(&cluster);
-    // It misses everything, and the backup calls it in sync.
+    // sds1 misses all later writes, but is in sync according to the backup.
     cluster.kill("sds1");
     make_history(&cluster);
     expect_history(&cluster);

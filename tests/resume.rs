@@ -1,5 +1,5 @@
-//! A client whose MDMs are all gone: IO goes on, also when the client itself is killed and starts again; a copy of its
-//! directory serves nobody; and when the MDMs are back it registers and goes on.
+//! A client keeps serving IO while all MDMs are down, even across its own restart. A copy of its directory serves
+//! nothing. When the MDMs return, the client registers again.
 
 mod kit;
 
@@ -14,7 +14,7 @@ use kit::{
 };
 use pflex_jepsen::nbd::NbdClient;
 
-/// How long the quorum is away; a token lives for 60 s, of which 45 are left in the worst case.
+/// The length of the MDM outage. A token is valid for 60 s, of which at least 45 s remain.
 const AWAY: Duration = Duration::from_secs(30);
 const BLOCK: usize = 4096;
 
@@ -29,7 +29,7 @@ fn is_there(disk: &mut NbdClient, stamp: u64) {
     assert!(read == stamp.to_le_bytes().repeat(BLOCK / 8), "block {stamp} is not as it was written");
 }
 
-/// A client with another configuration, its log in a file.
+/// A client process started from a given configuration, and killed on drop.
 struct Copied(Child);
 
 impl Drop for Copied {
@@ -52,7 +52,7 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
     let stats = || cluster.json("sdc stats sdc1 -o json")[0].clone();
     let before = stats();
 
-    // Without the quorum, and while it returns with a new leader whose tokens the servers cannot place at first, IO goes on.
+    // IO continues without a quorum, and while a new leader issues tokens whose log time the servers do not know yet.
     let kept = cluster.dir().join("sdc1/data/kept-tokens");
     let modified = || std::fs::metadata(&kept).and_then(|file| file.modified()).expect("it keeps its tokens");
     kill_mdms(&cluster);
@@ -81,13 +81,13 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
 
     drop(mdms);
     std::thread::scope(|scope| {
-        // A copy, made while it runs, in another directory with ports of its own.
+        // Copy the running client's directory, and give the copy its own ports.
         let copy = cluster.dir().join("copy");
         let copied = Command::new("cp").arg("-a").arg(cluster.dir().join("sdc1")).arg(&copy).status();
         assert!(copied.expect("cp runs").success());
         drop(disk);
         cluster.kill("sdc1");
-        // Its last thread gives the lock and the ports back.
+        // The lock and the ports are released when the client's last thread exits.
         let lock = std::fs::File::open(cluster.dir().join("sdc1/pid")).expect("it wrote its pid");
         eventually("the killed client is gone", || lock.try_lock().is_ok().then_some(()));
         drop(lock);
@@ -96,7 +96,7 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
         config.remove("nbd_socket");
         let data = copy.join("data").display().to_string();
         config.insert("data_dir".into(), data.into());
-        // Each process is to be alone with its pid file.
+        // Each process needs its own pid file.
         config.insert("pid_file".into(), copy.join("pid").display().to_string().into());
         for (port, value) in [("nbd", 8305), ("control", 8303), ("management", 8304)] {
             config.insert(port.into(), cluster.at(value).to_string().into());
@@ -109,7 +109,7 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
         let refused = scope.spawn(move || {
             eventually("the copy says why it waits", || {
                 let log = std::fs::read_to_string(copy.join("log")).unwrap_or_default();
-                log.contains("these files were copied").then_some(())
+                log.contains("the cache was copied from another directory").then_some(())
             });
         });
 
@@ -131,7 +131,7 @@ fn a_client_without_mdms_goes_on_also_when_it_is_killed_and_a_copy_of_it_does_no
         assert!(nobody.is_err(), "the copy serves nobody");
         drop(_copied);
 
-        // The MDMs return: it registers, and IO goes on over it, on the same connection, long after its first tokens.
+        // The MDMs return. The client registers and gets new tokens, and IO continues on the same connection.
         let _mdms: Vec<_> = (1..=3).map(|n| cluster.by_hand(&format!("mdm{n}"))).collect();
         eventually("the MDMs are back", || cluster.run("cluster status", &[]).status.success().then_some(()));
         let asked = modified();

@@ -1,5 +1,5 @@
-//! One volume at two clients: parts of a block that both write at the same time are all kept, while a primary stands still
-//! and wakes up late, and while one is killed. A read-only mapping writes nothing.
+//! One volume mapped to two clients. Concurrent writes to different sectors of a block are all kept, also while a
+//! primary is paused or killed. A read-only mapping cannot write.
 
 mod kit;
 
@@ -13,7 +13,7 @@ use pflex_jepsen::nbd::{NbdClient, NbdError};
 use rustix::process::{Pid, Signal, kill_process};
 
 const PATIENCE: Duration = Duration::from_secs(150);
-/// Of each writer, all in one block of 4 KiB: the writers of a block are its eight sectors'.
+/// Each of the eight writers owns one sector of the same 4 KiB block.
 const SECTOR: usize = 512;
 const WRITERS: usize = 8;
 const EPERM: u32 = 1;
@@ -29,13 +29,13 @@ fn open(cluster: &Cluster, sdc: usize, volume: &str) -> NbdClient {
     }
 }
 
-/// What a writer's sector holds after its write of this number. The first byte tells the writer.
+/// Returns a sector's content after write `n` of its writer. The first byte identifies the writer.
 fn sector(writer: usize, n: u64) -> Vec<u8> {
     let word = (writer as u64) << 56 | n;
     word.to_be_bytes().repeat(SECTOR / 8)
 }
 
-/// What is in a block, by sector: the number of the write of its writer, or what is wrong with it.
+/// Returns the write number in each sector of a block, or a description of the corruption.
 fn numbers(block: &[u8]) -> Result<Vec<u64>, String> {
     let number = |(writer, bytes): (usize, &[u8])| {
         let word = u64::from_be_bytes(bytes[..8].try_into().expect("eight bytes"));
@@ -56,7 +56,7 @@ fn the_check_of_a_block_finds_what_is_torn_misplaced_or_lost() {
     let mut misplaced = whole.clone();
     misplaced[..SECTOR].copy_from_slice(&sector(5, 9));
     assert!(numbers(&misplaced).is_err());
-    // A client that read the block, changed its sector and wrote the block would put back what another had replaced.
+    // A read-modify-write of the whole block would undo another client's write like this.
     let mut lost = whole;
     lost[2 * SECTOR..3 * SECTOR].copy_from_slice(&sector(2, 8));
     assert_ne!(numbers(&lost).expect("nothing is torn")[2], 9);
@@ -92,7 +92,7 @@ fn parts_of_a_block_that_two_clients_write_are_all_kept_and_a_read_only_mapping_
             }
         };
         let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(write(writer))).collect();
-        // Whoever leads the group, it stands still longer than it takes to be replaced, and wakes up late.
+        // Pause each server, and so the primary too, for longer than a failover takes.
         for process in ["sds1", "sds2", "sds3", "sdc2"] {
             std::thread::sleep(Duration::from_millis(500));
             signal(process, Signal::STOP);

@@ -1,5 +1,5 @@
-//! Faults under which every process stays alive: links that drop large packets, a DNS outage, a full MDM disk, and IO that
-//! waits. The cluster goes on where it can, and `status` names the fault.
+//! Faults under which every process keeps running: links that drop large packets, a DNS outage, a full MDM disk, and
+//! stalled IO. The cluster keeps working where it can, and `status` names the fault.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -38,7 +38,7 @@ fn behind_relay(cluster: &Cluster, process: &str, renamed: Vec<(SocketAddr, Sock
     cluster.kill(process);
     let config = fs::read_to_string(dir.join("config.toml")).unwrap();
     fs::write(dir.join("config.toml"), config.replace(&mdm.to_string(), &relay.address().to_string())).unwrap();
-    // The remembered members would lead around the relay.
+    // The remembered MDM addresses would bypass the relay.
     drop(fs::remove_file(dir.join("data/mdms")));
     let starts = cluster.registrations(process);
     let restarted = cluster.by_hand(process);
@@ -122,7 +122,7 @@ for host in 2 3; do
 	await voters $host
 	daemon sds --join "$(token sds)" --data-dir sds$host --address node$host.test --device disk$host --device-size 512MiB
 done
-await status_has "2 of 2 alive"
+await status_has "2 of 2 active"
 daemon sdc --join "$(token sdc --name sdc1)" --data-dir sdc1 --address node3.test
 await "$pflex" pool create default --domain default
 "$pflex" volume create db --size 64MiB

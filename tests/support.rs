@@ -8,7 +8,7 @@ use std::{fs, io::Read as _, os::unix::fs::PermissionsExt as _};
 
 use kit::Cluster;
 
-/// Names and contents.
+/// The name and content of each file in a support bundle.
 struct Bundle(Vec<(String, String)>);
 
 impl Bundle {

@@ -1,4 +1,4 @@
-//! Tokens in a real cluster: what is wrong is refused, counted and told; and no client ever has the secret.
+//! Tokens in a real cluster: invalid ones are refused, counted and reported, and no client ever has the secret.
 
 mod kit;
 
@@ -21,7 +21,7 @@ use pflex_proto::{
 };
 use serde_json::Value;
 
-/// Nobody has registered under this id.
+/// An id that no client has registered.
 const SDC: SdcId = SdcId(77);
 const VOLUME: VolumeId = VolumeId(1);
 
@@ -34,7 +34,7 @@ fn open(token: Vec<u8>) -> OpenSession {
     OpenSession { volume: VOLUME, generation, token, renews: None }
 }
 
-/// Of the source that the test is, by kind.
+/// Returns the counts of this test's refused tokens, by kind.
 fn counts(cluster: &Cluster) -> Option<[u64; 6]> {
     let rows = cluster.json("token refused -o json");
     let row = rows.as_array()?.iter().find(|row| row["sdc"] == "#77" && row["address"] == "127.0.0.1")?.clone();
@@ -77,7 +77,7 @@ fn tokens_that_are_forged_replayed_foreign_or_void_are_refused_counted_and_told_
             cluster.json(&format!("device list --sds {sds} -o json"))[0]["id"].as_u64().expect("it has a device");
         let device = DeviceId(device.try_into().expect("small"));
         let mut forger = Forger::greet(cluster.at(port), spy.cluster, device, (SDC, process()));
-        // Right, until it is altered: the first session opens, so what follows is refused for its flaw alone.
+        // The unaltered token opens a session, so each later refusal is due to the alteration alone.
         let (signed, token_key) = secret.sign(&token);
         let opened = eventually("it has heard of time and volume", || forger.open(&open(signed.clone())).ok());
         let altered = {
@@ -131,7 +131,7 @@ fn tokens_that_are_forged_replayed_foreign_or_void_are_refused_counted_and_told_
     assert!((1..=1 + minutes).contains(&told.len()), "once a minute for a source, from whichever server: {told:?}");
     assert_eq!(told[0]["severity"], "warning", "{told:?}");
     assert!(told.iter().any(|event| event["object"] == "sdc #77"), "{told:?}");
-    // Whoever is honest notices nothing, and nobody else is accused.
+    // The real client is unaffected, and no other source is reported.
     let mut disk = disk(&cluster);
     disk.write(0, &block(7), false).expect("it may");
     expect_block(&mut disk, 0, 7);
@@ -154,11 +154,11 @@ fn the_search_finds_what_is_there_in_any_form_and_on_any_edge() {
     assert!(!in_files(dir.path(), &forms(&secret)), "a part of it is not it");
 }
 
-/// I7. Whoever has a secret can sign what it likes; a client has tokens, and keys that are made from one token.
+/// I7. The secret can sign any token, so a client gets only tokens, and keys derived from a single token.
 #[test]
 fn a_client_has_no_secret_in_its_memory_or_files() {
     let cluster = Cluster::start();
-    // Started by the test, they may be looked into.
+    // Restart them as children of the test, so that it may read their memory.
     let [mdm, sdc] = ["mdm1", "sdc1"].map(|process| {
         cluster.kill(process);
         cluster.by_hand(process)
@@ -182,7 +182,7 @@ fn a_client_has_no_secret_in_its_memory_or_files() {
     for (key, secret) in &secrets {
         assert!(!in_memory(sdc.pid(), &forms(secret)), "the client has secret {key} in its memory");
         assert!(!in_files(&of_sdc, &forms(secret)), "the client has secret {key} in a file");
-        // The same search finds it where it is; an SDS keeps only what HMAC makes of it.
+        // Positive control: the search finds the secret in the MDM. An SDS keeps only the derived HMAC state.
         assert!(in_memory(mdm.pid(), &forms(secret)), "the MDM has no secret {key}: the search is blind");
     }
     let known = forms(spy.cluster.as_bytes());

@@ -1,4 +1,4 @@
-//! One trace shows a request of an application from the client to the journals of both copies.
+//! One trace follows an application's write from the client to the journals of both replicas.
 
 mod kit;
 
@@ -23,10 +23,10 @@ use opentelemetry_proto::tonic::{
 };
 use tonic::{Request, Response, Status};
 
-/// So many writes that some are among the one in a hundred whose traces are sent.
+/// Enough writes that some are sampled at the rate of 1 %.
 const WRITES: u64 = 2_000;
 
-/// The spans that came, each with the process that sent it.
+/// The received spans, each with the process that sent it.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<(String, Span)>>>);
 
@@ -69,7 +69,7 @@ impl Collector {
         (collector, listens.recv().expect("it listens"))
     }
 
-    /// The processes that journalled a write, if all parts of its trace are here.
+    /// Returns the processes that journalled a write, according to the most complete trace so far.
     fn journals_of_a_write(&self) -> Option<HashSet<String>> {
         let spans = self.0.lock().expect("nobody panics with it");
         let mut below: HashMap<_, Vec<_>> = HashMap::new();

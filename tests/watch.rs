@@ -1,6 +1,6 @@
-//! What watchers of the map are told while the leader is killed, with real processes: every change once and in order.
+//! Map watchers receive every change once and in order while leaders are killed, with real processes.
 //!
-//! `PFLEX_TEST_SEED` repeats what is spoiled in the histories to see that the checker notices.
+//! `PFLEX_TEST_SEED` reproduces the corruptions that are planted in the histories to test the checker.
 
 mod kit;
 #[path = "../mdm-raft/tests/api/told.rs"]
@@ -27,14 +27,14 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use told::{History, can_be_spoiled, check, spoiled_histories_are_found_out};
 
 const KILLS: usize = 4;
-/// There may be 1,024.
+/// Just below the cluster's limit of 1,024 domains.
 const MOST_DOMAINS: usize = 1_000;
 const PATIENCE: Patience = Patience::within(Duration::from_secs(60));
-/// Servers say something each second.
+/// Timeout for an idle stream. MDMs send a message every second.
 const SILENCE: Duration = Duration::from_secs(3);
 
-/// Watches from where it was, again and again, until it has `goal`: one member, or with each stream the next one, as
-/// clients do. What it was told so far can be seen.
+/// Watches the map until revision `goal`, resuming after each break, and records the updates in a shared history. If
+/// `roams`, each new stream uses the next member, as clients do.
 async fn follow(members: Vec<Endpoint>, first: usize, roams: bool, goal: Arc<AtomicU64>, history: Arc<Mutex<History>>) {
     let newest = || history.lock().expect("nobody panics with it").newest;
     let there = || {
@@ -74,7 +74,7 @@ async fn create_domain(client: &MdmClient, name: &str) {
     created.await.expect("a write waits until somebody leads");
 }
 
-/// Makes domains, one after the other; returns their names.
+/// Creates domains one after the other, and returns their names.
 async fn write(n: usize, members: Vec<Endpoint>, over: Arc<AtomicBool>) -> Vec<String> {
     let client = MdmClient::new(format!("writer {n}"), members);
     let mut made = Vec::new();
@@ -82,7 +82,7 @@ async fn write(n: usize, members: Vec<Endpoint>, over: Arc<AtomicBool>) -> Vec<S
         let name = format!("w{n}-{}", made.len());
         create_domain(&client, &name).await;
         made.push(name);
-        // A few hundred in all: there may be a thousand domains.
+        // Pace the writers to stay below the limit on domains.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     made
@@ -106,7 +106,7 @@ fn watchers_are_told_every_change_once_and_in_order_while_leaders_are_killed() {
     for round in 0..KILLS {
         let leader = cluster.json("cluster status")["leader"].as_u64().expect("somebody leads");
         cluster.kill(&format!("mdm{leader}"));
-        // Somebody else leads and is told of changes, and then the member comes back.
+        // Commit a change under the new leader before the killed member returns.
         cluster.expect(0, &format!("domain create between-{round}"));
         cluster.up(0);
     }
@@ -117,7 +117,8 @@ fn watchers_are_told_every_change_once_and_in_order_while_leaders_are_killed() {
             made.extend(writer.await.expect("it writes"));
         }
         let client = MdmClient::new("last", members);
-        // A member that has just started holds few changes, and a watcher that was behind begins anew with a full map.
+        // A restarted member retains few changes, so lagging watchers get a full map. Write until the histories have
+        // enough updates to corrupt.
         for n in 0.. {
             if can_be_spoiled(&so_far(), &made) {
                 break;
@@ -128,7 +129,7 @@ fn watchers_are_told_every_change_once_and_in_order_while_leaders_are_killed() {
             assert!(made.len() < MOST_DOMAINS, "no watcher is told of all these changes");
         }
         let revision = cluster.json("cluster status")["revision"].as_u64().expect("a number");
-        // Not every entry of the log changes the map: one that does comes after the goal.
+        // Not every log entry changes the map, so make one more change after the goal.
         goal.store(revision, Ordering::Release);
         create_domain(&client, "after").await;
         for watcher in watchers {

@@ -1,9 +1,9 @@
-//! A writeback pool of real processes: FLUSH and FUA, and what is said when the memory of every copy is gone (S14).
+//! A writeback pool with real processes: FLUSH and FUA, and the error when every replica has lost its memory (S14).
 //!
-//! Killing a process with SIGKILL takes its memory and leaves the kernel's page cache, so this does not show that flushed data
-//! survives a power cut: the simulator (`sds/src/replication/sim`) and the store's crash tests do. What it shows is that the
-//! whole chain, from NBD to the MDM's volatility ids and back, tells the truth: a FLUSH that covers writes acknowledged in
-//! memory that is gone fails and closes the export, and every other one succeeds with the data there.
+//! SIGKILL discards a process's memory but not the kernel's page cache, so this does not show that flushed data
+//! survives a power loss; the simulator (`sds/src/replication/sim`) and the store's crash tests do. It checks the path
+//! from NBD to the MDM's volatility ids and back: a FLUSH that covers writes from lost memory fails and closes the
+//! export, and every other FLUSH succeeds with the data intact.
 
 mod kit;
 
@@ -16,14 +16,14 @@ use kit::{ByHand, Cluster, stderr};
 use pflex_jepsen::nbd::NbdClient;
 use serde_json::Value;
 
-/// For a state that is waited for: a slow machine makes a test longer, not red.
+/// Timeout for an expected state. Generous, so that a slow machine does not fail a test.
 const PATIENCE: Duration = Duration::from_secs(120);
 const BLOCK: usize = 4_096;
 const MIB: u64 = 1 << 20;
-/// Over all groups of the pool.
+/// Enough chunks to cover all PGs of the pool.
 const CHUNKS: u64 = 64;
 
-/// A new connection, once the client serves.
+/// Returns a new connection once the client exports the volume.
 fn disk(cluster: &Cluster) -> NbdClient {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -50,7 +50,7 @@ fn expect(disk: &mut NbdClient, stamp: u8) {
     }
 }
 
-/// Every group has two copies in sync.
+/// Waits until every PG has two in-sync replicas.
 fn whole(cluster: &Cluster) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -75,9 +75,9 @@ fn start() -> Cluster {
     cluster.expect(0, "pool delete default --yes");
     cluster.expect(0, "pool create quick --domain default --pgs 8 --write-policy writeback");
     for device in cluster.json("device list -o json").as_array().expect("a list") {
-        // One that was without a pool may be there by itself already.
+        // A device without a pool may have been added automatically already.
         let output = cluster.run(&format!("device add {} --pool quick", device["id"]), &[]);
-        assert!(output.status.success() || stderr(&output).contains("it is in pool quick already"), "{output:?}");
+        assert!(output.status.success() || stderr(&output).contains("it is already in pool quick"), "{output:?}");
     }
     cluster.expect(0, "volume create fast --pool quick --size 1GiB");
     cluster.expect(0, &format!("volume map fast {client}"));
@@ -85,17 +85,17 @@ fn start() -> Cluster {
     cluster
 }
 
-/// The processes that were started again, by name.
+/// The restarted processes, by name.
 #[derive(Default)]
 struct Again(BTreeMap<&'static str, ByHand>);
 
 impl Again {
-    /// Kills these, all before the first is started again.
+    /// Kills all these processes, and then starts them again.
     fn restart(&mut self, cluster: &Cluster, processes: &[&'static str]) {
         for process in processes {
             let pid = cluster.pid(process).expect("it runs");
             cluster.kill(process);
-            // Reaps those that this test started; of the others the end is waited for.
+            // Reap the process if this test started it; otherwise wait for it to exit.
             self.0.remove(process);
             while is_alive(pid) {
                 std::thread::sleep(Duration::from_millis(10));
@@ -107,7 +107,7 @@ impl Again {
     }
 }
 
-/// A process that nobody has reaped yet is dead, too.
+/// A zombie counts as dead.
 fn is_alive(pid: i32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z"))
 }
@@ -120,7 +120,7 @@ fn flush_and_fua_tell_the_truth_whatever_dies() {
     write(&mut writer, 1, false);
     writer.flush().expect("both copies have it on disk");
 
-    // One copy at a time: the other one remembers, and nobody notices.
+    // One replica at a time: the other keeps the writes in memory, so FLUSH succeeds.
     for process in ["sds1", "sds2"] {
         write(&mut writer, 2, false);
         again.restart(&cluster, &[process]);
@@ -130,27 +130,27 @@ fn flush_and_fua_tell_the_truth_whatever_dies() {
         expect(&mut writer, 3);
     }
 
-    // Both at once, with nothing owed: what was flushed, or written with FUA, is there.
+    // Both replicas at once, with no unflushed writes: flushed and FUA writes survive.
     write(&mut writer, 4, true);
     again.restart(&cluster, &["sds1", "sds2"]);
     whole(&cluster);
     writer.flush().expect("FUA writes owe nothing");
     expect(&mut writer, 4);
 
-    // Both at once, with writes that were not flushed: perhaps they are there, and nobody says that they surely are.
+    // Both replicas at once, with unflushed writes: these may be lost, so FLUSH must fail.
     write(&mut writer, 5, false);
     again.restart(&cluster, &["sds1", "sds2"]);
     whole(&cluster);
     let said = writer.flush().expect_err("no copy kept the memory these writes were acknowledged in");
     assert!(writer.read(0, &mut [0; BLOCK]).is_err(), "after {said} the export is closed for this connection");
 
-    // Whoever connects anew begins with nothing owed.
+    // A new connection starts without unflushed writes.
     let mut writer = disk(&cluster);
     write(&mut writer, 6, false);
     writer.flush().expect("the present memory is made durable");
     expect(&mut writer, 6);
 
-    // The client dies, too: what was acknowledged before is owed by its next life, which knows in whose memory it was.
+    // The client restarts too. Its next incarnation still knows which volatility ids its unflushed writes depend on.
     write(&mut writer, 7, false);
     again.restart(&cluster, &["sdc1"]);
     let mut writer = disk(&cluster);

@@ -79,9 +79,9 @@ where
     }
     let mut all = Latencies::default();
     while let Some(task) = tasks.join_next().await {
-        all.merge(task.context("a client ended")??);
+        all.merge(task.context("a client task failed")??);
     }
-    anyhow::ensure!(all.count() == count as usize, "{} of {count} were made", all.count());
+    anyhow::ensure!(all.count() == count as usize, "only {} of {count} were created", all.count());
     Ok((all, started.elapsed()))
 }
 

@@ -55,7 +55,7 @@ pub(crate) async fn run(args: &LoadArgs, at: Vec<Endpoint>) -> anyhow::Result<St
         });
     }
     while let Some(client) = clients.join_next().await {
-        client.context("a client ended")??;
+        client.context("a client task failed")??;
     }
     let all = acknowledged.lock().expect("no code panics while it holds this lock");
     Ok(json!({ "writes": all.count, "longest_gap_ms": all.longest.as_millis() }).to_string())

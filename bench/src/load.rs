@@ -35,7 +35,7 @@ pub(crate) async fn run(kind: Kind, args: &LoadArgs, at: Vec<Endpoint>) -> anyho
     }
     let mut all = Latencies::default();
     while let Some(client) = clients.join_next().await {
-        all.merge(client.context("a client ended")??);
+        all.merge(client.context("a client task failed")??);
     }
     let mut line = all.summary(args.duration());
     line["clients"] = json!(args.clients);

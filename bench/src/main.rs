@@ -79,7 +79,7 @@ impl LoadArgs {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    anyhow::ensure!(!args.at.is_empty(), "--at says where the members answer");
+    anyhow::ensure!(!args.at.is_empty(), "give the members' addresses with --at");
     let line = match args.command {
         Command::Writes(load) => load::run(load::Kind::Write, &load, args.at).await?,
         Command::Reads(load) => load::run(load::Kind::Read, &load, args.at).await?,

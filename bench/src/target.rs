@@ -109,7 +109,7 @@ impl Client {
                         async move { AdminClient::new(connection).list_volumes(list).await }
                     })
                     .await?;
-                anyhow::ensure!(found.volumes.len() == 1, "{name} is not there");
+                anyhow::ensure!(found.volumes.len() == 1, "{name} does not exist");
             }
             Self::Etcd { members, turn, key } => {
                 let range = RangeRequest { key: key.clone().into(), serializable: false };

@@ -36,7 +36,7 @@ pub struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Polls for up to `most` in each wait.
+    /// Polls for up to `max` in each wait.
     pub fn new(most: Duration) -> Self {
         Self { most, waiting_since: None, vain: 0, yields: Yields::default() }
     }
@@ -46,7 +46,7 @@ impl BusyPoll {
         !self.most.is_zero()
     }
 
-    /// Called when idle; returns whether to poll again instead of sleeping. A wait shorter than `most` re-enables
+    /// Called when idle; returns whether to poll again instead of sleeping. A wait shorter than `max` re-enables
     /// polling.
     pub fn looks_again(&mut self, now: MonotonicTime) -> bool {
         let since = *self.waiting_since.get_or_insert(now);

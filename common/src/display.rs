@@ -31,7 +31,7 @@ pub fn state_label(api_value: &str) -> &str {
     match api_value {
         "ACTIVE" | "alive" => "active",
         "STALE" => "stale",
-        "DOWN" | "lost" => "down",
+        "DOWN" | "lost" | "out of service" => "down",
         "NEVER-SEEN" => "never seen",
         other => other,
     }

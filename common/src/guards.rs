@@ -27,8 +27,8 @@ pub fn several_writers(volume: &Volume) -> Option<String> {
     let (count, name) = (writers(volume).count(), &volume.name);
     (count > 1).then(|| {
         format!(
-            "{count} clients may write to volume {name}; an ordinary file system that two of them mount is destroyed \
-             (map it read-only for readers)"
+            "{count} clients may write to volume {name}; mounting an ordinary file system on two of them \
+                 corrupts it (map the volume read-only for readers)"
         )
     })
 }
@@ -45,7 +45,7 @@ pub fn overcommitted(row: &PoolRow) -> Option<String> {
     let name = &row.pool.as_ref()?.name;
     (row.provisioned_bytes > row.capacity_bytes).then(|| {
         format!(
-            "the volumes of pool {name} add up to {}, and it has room for {}: watch `pflex status`, which says when it fills up",
+            "pool {name} is over-committed: {} provisioned, {} capacity; `pflex status` warns when it fills up",
             format_size(row.provisioned_bytes),
             format_size(row.capacity_bytes)
         )
@@ -100,6 +100,6 @@ mod tests {
         };
         assert_eq!(overcommitted(&row(10 << 30)), None);
         let warning = overcommitted(&row(11 << 30)).unwrap();
-        assert!(warning.starts_with("the volumes of pool fast add up to 11 GiB, and it has room for 10"), "{warning}");
+        assert!(warning.starts_with("pool fast is over-committed: 11 GiB provisioned, 10 GiB capacity"), "{warning}");
     }
 }

@@ -70,7 +70,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
 fn read_bounded(source: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(INITIAL_BYTES));
     if source.take(MAX_BYTES as u64).read_to_end(&mut bytes)? == MAX_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "it has 4 MiB or more"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is too large (4 MiB or more)"));
     }
     Ok(bytes)
 }
@@ -78,7 +78,9 @@ fn read_bounded(source: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let text = char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| "it is neither UTF-8 nor UTF-16; save it as UTF-8".to_owned())
+    text.ok()
+        .filter(|_| rest.is_empty())
+        .ok_or_else(|| "the file is neither UTF-8 nor UTF-16; save it as UTF-8".to_owned())
 }
 
 /// Every way in which an editor may save `text`, whose lines end in LF. For the tests of whatever reads such a file.

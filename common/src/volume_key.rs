@@ -38,7 +38,7 @@ pub type VolumeKey = Zeroizing<[u8; VOLUME_KEY_BYTES]>;
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The file cannot be read.
-    #[error("cannot read the key of the clients, {path}: {source}")]
+    #[error("cannot read the volume key file {path}: {source}")]
     File {
         /// The key file.
         path: PathBuf,
@@ -46,7 +46,7 @@ pub enum KeyError {
         source: io::Error,
     },
     /// The file is accessible to users other than its owner.
-    #[error("{path} has mode {mode:o}, so others can read it: `chmod 600 {path}`")]
+    #[error("{path} has mode {mode:o}, so others can read it; run `chmod 600 {path}`")]
     Mode {
         /// The key file.
         path: PathBuf,
@@ -54,7 +54,7 @@ pub enum KeyError {
         mode: u32,
     },
     /// A line is not a valid key, or the file has no key.
-    #[error("{path}, line {line}, is no key: one has 64 hexadecimal digits, as `openssl rand -hex 32` makes them")]
+    #[error("{path}, line {line}: invalid key; a key has 64 hexadecimal digits, as from `openssl rand -hex 32`")]
     Malformed {
         /// The key file.
         path: PathBuf,
@@ -71,7 +71,7 @@ pub enum KeyError {
     #[error("the volume's {WRONG_KEY}")]
     Another,
     /// The system's random number generator failed.
-    #[error("no random numbers can be had")]
+    #[error("the system's random number generator failed")]
     Random,
 }
 

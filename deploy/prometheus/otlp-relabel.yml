@@ -1,5 +1,5 @@
-# For a VictoriaMetrics that gets the metrics by OTLP (`-relabelConfig`). Dashboards and alerts tell processes apart by the labels
-# that a scrape gives them; here these are made of what each process says of itself.
+# For a VictoriaMetrics that receives metrics over OTLP (`-relabelConfig`). Dashboards and alerts identify processes by
+# scrape labels; these rules derive the same labels from each process's resource attributes.
 - source_labels: [service_instance_id]
   regex: (.+)
   target_label: instance

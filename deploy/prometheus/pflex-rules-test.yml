@@ -1,9 +1,9 @@
-# `promtool test rules pflex-rules-test.yml`: a cluster that is well raises nothing, and each alert is raised by what it is about.
+# `promtool test rules pflex-rules-test.yml`: a healthy cluster raises no alert, and each alert fires on its condition.
 rule_files: [pflex-rules.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: a cluster that is well
+  - name: a healthy cluster
     interval: 1m
     input_series:
       - { series: 'up{job="pflex", instance="sds1"}', values: "1x60" }
@@ -13,7 +13,7 @@ tests:
       - { series: 'pflex_cluster_schedule_count{pflex_state="ok"}', values: "2x60" }
       - { series: 'pflex_cluster_schedule_count{pflex_state="failing"}', values: "0x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="active"}', values: "64x60" }
-      # A server that is restarted: copies are missing for 20 minutes.
+      # A server restarts: PGs are degraded for 20 minutes.
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="degraded"}', values: "0x9 43x20 0x30" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="unavailable"}', values: "0x60" }
       - { series: 'pflex_pool_usage_bytes{pflex_pool_name="p"}', values: "79x60" }
@@ -30,7 +30,7 @@ tests:
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 28m, exp_samples: [] }
       - { expr: "count(ALERTS)", eval_time: 60m, exp_samples: [] }
 
-  - name: a server that opens its disks anew again and again, and is not stuck for the moments that takes
+  - name: a server that keeps reopening its devices, which briefly clears the stuck gauge
     interval: 15s
     input_series:
       - { series: 'pflex_sds_group_stuck{instance="sds1", pflex_device_id="1"}', values: "1x3 0 1x6 stale 1x9" }

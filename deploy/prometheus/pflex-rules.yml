@@ -1,5 +1,5 @@
-# Alerts of a pflex cluster. `critical`: applications are waiting or data is at stake, somebody must look now.
-# `warning`: look today. docs/runbooks/ has a page for each alert, under its name.
+# Alerts of a pflex cluster. `critical`: IO is blocked or data is at risk; act now. `warning`: investigate today.
+# docs/runbooks/ has a page for each alert, under its name.
 groups:
   - name: pflex-data
     rules:
@@ -8,30 +8,30 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} placement groups of pool {{ $labels.pflex_pool_name }} serve nobody; their IO waits"
+          summary: "{{ $value }} placement groups of pool {{ $labels.pflex_pool_name }} are unavailable; IO is blocked"
           runbook: docs/runbooks/PflexGroupsUnavailable.md
 
-      # A loss is made good by itself after 10 minutes (rebuild.delay_ms). What is degraded for longer may need a person.
+      # A rebuild starts automatically after 10 minutes (rebuild.delay_ms). PGs that stay degraded may need an operator.
       - alert: PflexGroupsDegraded
         expr: sum by (pflex_pool_name) (pflex_pool_group_count{pflex_state="degraded"}) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} placement groups of pool {{ $labels.pflex_pool_name }} have had fewer copies for 30 minutes"
+          summary: "{{ $value }} placement groups of pool {{ $labels.pflex_pool_name }} have been degraded for 30 minutes"
           runbook: docs/runbooks/PflexGroupsDegraded.md
 
       - alert: PflexDataUnreadable
         expr: sum by (instance, pflex_device_id) (pflex_sds_chunk_unreadable) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} chunks that device {{ $labels.pflex_device_id }} leads can be read from no copy"
+          summary: "{{ $value }} chunks are unreadable on every replica (primary: device {{ $labels.pflex_device_id }})"
           runbook: docs/runbooks/PflexDataUnreadable.md
 
       - alert: PflexCopiesDiffer
         expr: sum by (instance, pflex_device_id) (increase(pflex_sds_scrub_found_total{pflex_fault="differ"}[1h])) > 0
         labels: { severity: critical }
         annotations:
-          summary: "A scrub by device {{ $labels.pflex_device_id }} found copies that differ"
+          summary: "A scrub by device {{ $labels.pflex_device_id }} found replicas that differ"
           runbook: docs/runbooks/PflexCopiesDiffer.md
 
       - alert: PflexPoolFilling
@@ -41,7 +41,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Pool {{ $labels.pflex_pool_name }} is {{ $value | humanizePercentage }} full; writes to new places fail when a disk is"
+          summary: "Pool {{ $labels.pflex_pool_name }} is {{ $value | humanizePercentage }} full; allocating writes fail once a device is full"
           runbook: docs/runbooks/PflexPoolFilling.md
 
       - alert: PflexScheduleFailing
@@ -59,7 +59,7 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "No MDM leads; IO goes on for 45 s without one, then it waits"
+          summary: "The MDMs have no leader; IO continues for 45 s without one, then blocks"
           runbook: docs/runbooks/PflexNoLeader.md
 
       - alert: PflexClusterCritical
@@ -74,7 +74,7 @@ groups:
         expr: sum by (instance, pflex_volume_id) (increase(pflex_sdc_io_failed_total[5m])) > 0
         labels: { severity: critical }
         annotations:
-          summary: "Applications saw errors on volume {{ $labels.pflex_volume_id }} at {{ $labels.instance }}"
+          summary: "Applications received IO errors on volume {{ $labels.pflex_volume_id }} at {{ $labels.instance }}"
           runbook: docs/runbooks/PflexRequestsFail.md
 
       - alert: PflexServerUnreached
@@ -82,7 +82,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Client {{ $labels.instance }} does not reach {{ $value }} storage servers that are in service"
+          summary: "Client {{ $labels.instance }} cannot reach {{ $value }} active storage servers"
           runbook: docs/runbooks/PflexServerUnreached.md
 
       - alert: PflexClusterStalled
@@ -90,7 +90,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "A map, a request or a job is stuck, or an MDM is short of disk space; `pflex status` names it"
+          summary: "A map update, request or job is stalled, or an MDM is low on disk space; see `pflex status`"
           runbook: docs/runbooks/PflexClusterStalled.md
 
       - alert: PflexWritesSlow
@@ -100,7 +100,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "One write in a hundred takes longer than {{ $value | humanizeDuration }} at client {{ $labels.instance }}"
+          summary: "p99 write latency is {{ $value | humanizeDuration }} at client {{ $labels.instance }}"
           runbook: docs/runbooks/PflexWritesSlow.md
 
   - name: pflex-parts
@@ -110,7 +110,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer Prometheus"
+          summary: "{{ $labels.instance }} is down or unreachable (Prometheus cannot scrape it)"
           runbook: docs/runbooks/PflexProcessDown.md
 
       - alert: PflexDeviceLost
@@ -118,7 +118,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} disks of storage server {{ $labels.instance }} are {{ $labels.pflex_state }}"
+          summary: "{{ $value }} devices on server {{ $labels.instance }} are down ({{ $labels.pflex_state }})"
           runbook: docs/runbooks/PflexDeviceLost.md
 
       - alert: PflexDeviceSlow
@@ -126,14 +126,14 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} disks are far slower than the others of their pool"
+          summary: "{{ $value }} devices are much slower than the others in their pool"
           runbook: docs/runbooks/PflexDeviceSlow.md
 
-      # While the server opens its disks anew, which it does again and again, nothing is stuck for a moment.
+      # The server keeps reopening its devices, which briefly clears the gauge; max_over_time bridges those gaps.
       - alert: PflexGroupsStuck
         expr: sum by (instance, pflex_device_id) (max_over_time(pflex_sds_group_stuck[1m])) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} placement groups wait until device {{ $labels.pflex_device_id }} is opened anew"
+          summary: "{{ $value }} placement groups are stuck until device {{ $labels.pflex_device_id }} is reopened"
           runbook: docs/runbooks/PflexGroupsStuck.md

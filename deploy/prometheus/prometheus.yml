@@ -1,5 +1,5 @@
-# An example for Prometheus: fetches from every process of a cluster and judges the alerts of pflex-rules.yml.
-# The alerts know the cluster by its job, `pflex`. Put in your hosts; an Alertmanager, too, if somebody shall be called.
+# An example Prometheus configuration: scrapes every process of a cluster and evaluates pflex-rules.yml. The alerts
+# expect the job name `pflex`. Fill in your hosts, and add an Alertmanager for notifications.
 global:
   scrape_interval: 10s
   evaluation_interval: 10s
@@ -7,8 +7,8 @@ global:
 rule_files:
   - pflex-rules.yml
 
-# Processes that joined their cluster with a token answer other hosts by TLS only. Then the job needs these two, and each target as
-# the process was given it in `--address`:
+# Processes that joined with a token serve other hosts over TLS only. The job then needs these two settings, and each
+# target must match the process's `--address`:
 #     scheme: https
 #     tls_config: { ca_file: /etc/pflex/tls/ca-cert.pem }
 scrape_configs:
@@ -20,6 +20,6 @@ scrape_configs:
         labels: { component: sds }
       - targets: ["node1:8004"]
         labels: { component: sdc }
-      # A console that listens there; by default it does so only on its own host.
+      # Only for a console that listens on this address; by default it listens on loopback.
       # - targets: ["node1:5000"]
       #   labels: { component: mgmt }

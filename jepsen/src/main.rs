@@ -94,7 +94,7 @@ fn main() -> ExitCode {
         (Some(history), ..) => judge(history),
         (None, Some(pflex), Some(dir)) => {
             if dir.join(HISTORY).exists() {
-                eprintln!("error: {} holds a run already; give another --dir", dir.display());
+                eprintln!("error: {} already contains a run; give another --dir", dir.display());
                 return ExitCode::from(2);
             }
             let seed = args.seed.unwrap_or_else(seed_from_clock);

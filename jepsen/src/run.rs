@@ -39,7 +39,7 @@ pub enum RunError {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     /// The history is malformed, which is a bug in the harness.
-    #[error("the history makes no sense: {0}")]
+    #[error("the history is malformed: {0}")]
     History(#[from] HistoryError),
     /// The history file or its directory cannot be accessed.
     #[error("history: {0}")]
@@ -127,7 +127,7 @@ impl fmt::Display for Verdict {
             writeln!(f, "VIOLATION snapshots: {violation}")?;
         }
         if self.snapshots.judged > 0 {
-            writeln!(f, "{} group snapshots kept the promise", self.snapshots.judged)?;
+            writeln!(f, "{} group snapshots were consistent", self.snapshots.judged)?;
         }
         for trouble in &self.trouble {
             writeln!(f, "TROUBLE {trouble}")?;
@@ -230,7 +230,7 @@ fn hurt_and_judge(
     let mut trouble = nemesis.into_trouble();
     let snapshots = snapshots.map(SnapshotWorkload::stop).unwrap_or_default();
     if let Err(error) = mended {
-        trouble.push(format!("the cluster does not heal: {error}"));
+        trouble.push(format!("the cluster did not recover: {error}"));
         // Kill the cluster, or blocked clients would wait for their timeout only to end with an unknown outcome.
         cluster.kill_all()?;
         workload.stop();
@@ -254,7 +254,7 @@ fn look_at_each_copy(
 ) -> Result<(), RunError> {
     for index in 0..SDS {
         let victim = Process { role: Role::Sds, index };
-        recorder.fault(format!("kill {victim} for a last look"));
+        recorder.fault(format!("kill {victim} for the final reads"));
         cluster.kill(victim)?;
         // Wait until the failure is detected. Until then the cluster reports healthy, even after the restart, and the
         // next server would be killed before this one has recovered.
@@ -262,7 +262,7 @@ fn look_at_each_copy(
         if !noticed {
             trouble.push(format!("{victim} was killed, and {} s later the cluster is healthy", NOTICING.as_secs()));
         }
-        last_look(load, cluster, recorder, trouble, &format!("{victim} away"));
+        last_look(load, cluster, recorder, trouble, &format!("{victim} down"));
         recorder.fault("up");
         cluster.up()?;
         recorder.fault("healthy");
@@ -271,7 +271,7 @@ fn look_at_each_copy(
 }
 
 fn last_look(load: &Load, cluster: &Cluster, recorder: &Recorder, trouble: &mut Vec<String>, when: &str) {
-    recorder.fault(format!("last look, {when}"));
+    recorder.fault(format!("final reads, {when}"));
     for (nth, server) in (1..).zip(&load.servers) {
         let open = || NbdClient::open(server.clone(), &load.export, load.patience).is_ok();
         let outcome = until(OPENING, open).then(|| read_all(load, server, LAST_READER, recorder));

@@ -2,8 +2,8 @@
 //!
 //! Reading order: [`command`], [`state`] and [`placement`] define what a command does, without I/O. [`raft`] replicates
 //! commands and persists the log, the state and its snapshots. [`liveness`] tracks heartbeats and health reports on the
-//! leader, [`api`] serves requests, [`authority`] is the cluster CA, [`upkeep`] is the leader's reconciler, and
-//! [`daemon`] assembles the process.
+//! leader, [`api`] serves requests, `certificate_authority` is the cluster CA, `reconciler` acts on what the leader
+//! observes, and [`daemon`] assembles the process.
 
 pub mod api;
 pub mod authority;

@@ -13,72 +13,75 @@ use crate::{
 };
 
 pflex_common::instruments! {
-    /// What an MDM measures.
+    /// The MDM's metrics.
     pub table TABLE of "MDM";
 
-    /// The newest term that this member has heard of. Each election begins another one.
+    /// The highest Raft term that this MDM has seen. Each election starts a new term.
     TERM: Gauge = "pflex.mdm.raft.term", "{term}", [];
-    /// 1 if this member leads and a majority answers it, 0 if not. The sum over all members is 1 while decisions are made.
+    /// 1 if this MDM is the leader and has a quorum, otherwise 0. The sum over all MDMs is 1 while the cluster has a
+    /// leader.
     LEADING: UpDownCounter = "pflex.mdm.raft.leading", "{member}", [];
-    /// Leaderships that this member has seen begin since it started. An election that nobody wins raises only the term.
+    /// Leader changes that this MDM has seen since it started. An election without a winner raises only the term.
     LEADER_CHANGES: Counter = "pflex.mdm.raft.leader.changes", "{change}", [];
-    /// For how long this member has known of no working majority.
+    /// Time since this MDM's last contact with a quorum.
     SILENCE: Gauge = "pflex.mdm.raft.silence", "s", [];
-    /// The number of the last entry in this member's log.
+    /// Index of the last entry in this MDM's Raft log.
     LOG_LAST: Gauge = "pflex.mdm.raft.log.last", "{entry}", [];
-    /// The number of the last log entry that this member has applied.
+    /// Index of the last Raft log entry that this MDM has applied.
     LOG_APPLIED: Gauge = "pflex.mdm.raft.log.applied", "{entry}", [];
-    /// Appends, votes and cuts of the log that were made durable.
+    /// Durable writes to the Raft log: appends, votes and truncations.
     LOG_WRITTEN: Counter = "pflex.mdm.raft.log.written", "{write}", [];
-    /// Syncs of the disk that this took.
+    /// Disk syncs of the Raft log. One sync can cover many writes.
     LOG_SYNCED: Counter = "pflex.mdm.raft.log.synced", "{sync}", [];
-    /// How long a sync of the log took, for all entries that waited for it.
+    /// Duration of one disk sync of the Raft log.
     LOG_SYNC_DURATION: Durations = "pflex.mdm.raft.log.sync.duration", "s", [];
-    /// From the moment that an entry was in this member's log until it knew that a majority has it.
+    /// Time from appending an entry to this MDM's log until it is known to be committed.
     COMMIT_DURATION: Durations = "pflex.mdm.raft.commit.duration", "s", [];
-    /// How long it took to apply a batch of committed entries.
+    /// Time to apply one batch of committed entries.
     APPLY_DURATION: Durations = "pflex.mdm.raft.apply.duration", "s", [];
-    /// How many log entries another member lacks, as the leader sees it.
+    /// Log entries by which another MDM lags behind the leader.
     MEMBER_LAG: Gauge = "pflex.mdm.raft.member.lag", "{entry}", ["pflex.mdm.id"];
-    /// How long ago another member answered the leader. One that has never answered the present leader has no value.
+    /// Time since another MDM last responded to the leader. Absent if it has never responded to the current leader.
     MEMBER_SILENCE: Gauge = "pflex.mdm.raft.member.silence", "s", ["pflex.mdm.id"];
 
-    /// How the cluster does: 0 is well, 1 degraded, 2 critical. `pflex cluster status` has the reasons. Only the leader tells
-    /// this and all that follows.
+    /// Cluster health: 0 is ok, 1 degraded, 2 critical. `pflex cluster status` shows the reasons. Only the leader
+    /// exports cluster and pool metrics.
     HEALTH: Gauge = "pflex.cluster.health", "{level}", [];
     /// Processes of the cluster by kind (`mdm`, `sds`, `sdc`, `mgmt`) and state: `active`, `stale`, `down`, or `never_seen`.
     COMPONENTS: UpDownCounter = "pflex.cluster.component.count", "{component}", ["pflex.component.kind", "pflex.state"];
-    /// Devices by state: `in_service`, `slow` (in service, too), or `out_of_service`.
+    /// Devices by state: `in_service`, `slow` (still in service), or `out_of_service` (down).
     DEVICES: UpDownCounter = "pflex.cluster.device.count", "{device}", ["pflex.state"];
-    /// Volumes.
+    /// Number of volumes.
     VOLUMES: UpDownCounter = "pflex.cluster.volume.count", "{volume}", [];
-    /// Rebuilds, drains and rebalances that are not finished, by state: `running` or `waiting`.
+    /// Unfinished rebuilds, drains and rebalances, by state: `running` or `waiting`.
     JOBS: UpDownCounter = "pflex.cluster.job.count", "{job}", ["pflex.state"];
-    /// Placement groups that are left to these jobs.
+    /// Placement groups that rebuilds, drains and rebalances have yet to process.
     JOBS_LEFT: UpDownCounter = "pflex.cluster.job.left", "{group}", [];
-    /// Lagging maps and logs, requests that have waited long, jobs without progress, and MDMs that are short of disk space.
+    /// Detected stalls: lagging maps and Raft logs, blocked IO, jobs without progress, and MDMs low on disk space.
     STALLS: UpDownCounter = "pflex.cluster.stall.count", "{finding}", [];
     /// Snapshot schedules by state: `ok`, or `failing` while a snapshot that is due cannot be taken.
     SCHEDULES: UpDownCounter = "pflex.cluster.schedule.count", "{schedule}", ["pflex.state"];
 
-    /// Placement groups by state: `active`, `degraded` (fewer copies than wanted), `unavailable`, or `unassigned` (without
-    /// devices yet).
+    /// Placement groups by state: `active`, `degraded` (fewer replicas than configured), `unavailable`, or `unassigned`
+    /// (no devices yet).
     POOL_GROUPS: UpDownCounter = "pflex.pool.group.count", "{group}", ["pflex.pool.name", "pflex.state"];
-    /// CAPACITY: what a pool holds with each copy in another fault domain, without the spare space.
+    /// CAPACITY: the data that a pool can store with each replica in a different fault domain, excluding spare space.
     POOL_LIMIT: UpDownCounter = "pflex.pool.limit", "By", ["pflex.pool.name"];
-    /// USED: what one copy of its volumes and snapshots allocates. Absent until its devices have reported to this leader.
+    /// USED: the space allocated by the pool's volumes and snapshots, counting one replica. Absent until the pool's
+    /// devices have reported to this leader.
     POOL_USAGE: UpDownCounter = "pflex.pool.usage", "By", ["pflex.pool.name"];
-    /// LEFT: what can be written before the first of its devices is full.
+    /// LEFT: the data that can be written before the pool's first device is full.
     POOL_AVAILABLE: UpDownCounter = "pflex.pool.available", "By", ["pflex.pool.name"];
-    /// How full its fullest device is, without the spare space. At 1, writes that need space wait and then fail.
+    /// Utilization of the pool's fullest device, excluding spare space. At 1, writes that need space wait and then
+    /// fail.
     POOL_FULLNESS: Gauge = "pflex.pool.fullness", "1", ["pflex.pool.name"];
-    /// Sizes of its volumes, all together.
+    /// Total size of the pool's volumes.
     POOL_PROVISIONED: UpDownCounter = "pflex.pool.provisioned", "By", ["pflex.pool.name"];
 
-    /// IO tokens that this member signed as leader, by what one is good for: `volume` (all IO of a mapping for a while) or
-    /// `operation` (one request).
+    /// IO tokens that this MDM signed as leader, by scope: `volume` (all IO of a mapping until expiry) or `operation`
+    /// (one request).
     TOKENS_ISSUED: Counter = "pflex.mdm.token.issued", "{token}", ["pflex.token.scope"];
-    /// IO tokens that clients asked for and did not get.
+    /// IO token requests that were refused, by scope.
     TOKENS_REFUSED: Counter = "pflex.mdm.token.refused", "{token}", ["pflex.token.scope"];
 }
 

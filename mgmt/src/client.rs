@@ -27,10 +27,10 @@ pub enum CallError {
         why: String,
     },
     /// The request timed out; it may have been executed.
-    #[error("the console at {0} did not answer in time")]
+    #[error("the request to the console at {0} timed out")]
     TimedOut(String),
     /// The connection failed.
-    #[error("no console answers at {at}")]
+    #[error("cannot connect to the console at {at}")]
     Unreachable {
         /// The console's address.
         at: String,
@@ -47,7 +47,7 @@ pub enum CallError {
         why: rustls::CertificateError,
     },
     /// The server at this address is not a pflex console.
-    #[error("what answers at {0} is no console")]
+    #[error("the server at {0} is not a pflex console")]
     NoConsole(String),
 }
 
@@ -68,7 +68,7 @@ impl ConsoleClient {
     pub fn new(address: &str, cluster_ca: &[u8], patience: Duration) -> Result<Self, CallError> {
         let url = http::parse_address(address).map_err(CallError::Address)?;
         if url.scheme_str() == Some("http") && !http::is_local(&url) {
-            let why = "is on another host, and without TLS your token would cross the network as it is; use https://";
+            let why = "is on another host, so http:// would send your token unencrypted; use https://";
             return Err(CallError::Address(format!("the console at {address} {why}")));
         }
         let trusted = [http::authorities_in(cluster_ca), http::authorities()].concat();
@@ -102,7 +102,7 @@ impl ConsoleClient {
     fn answer(&self, answered: Result<Answer, tokio::task::JoinError>) -> Result<Value, CallError> {
         let at = || self.url.clone();
         let (status, text) =
-            answered.expect("asking does not panic and is not cancelled").map_err(|error| match error {
+            answered.expect("the request task does not panic and is not cancelled").map_err(|error| match error {
                 ureq::Error::Timeout(_) => CallError::TimedOut(at()),
                 source => match certificate_error(&source) {
                     Some(why) => CallError::Certificate { at: at(), why },

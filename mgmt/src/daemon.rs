@@ -39,7 +39,7 @@ pub enum MgmtError {
     #[error(transparent)]
     Https(#[from] HttpsError),
     /// The API key file cannot be read.
-    #[error("cannot read the key in {path}")]
+    #[error("cannot read the API key file {path}")]
     Key {
         /// The key file.
         path: PathBuf,
@@ -48,7 +48,7 @@ pub enum MgmtError {
         source: io::Error,
     },
     /// The key file does not contain an API key.
-    #[error("{path} has no key of the cluster")]
+    #[error("{path} does not contain an API key; create one with `pflex key create`")]
     NoKey {
         /// The key file.
         path: PathBuf,
@@ -57,7 +57,7 @@ pub enum MgmtError {
         source: ParseBearerError,
     },
     /// The HTTP server failed.
-    #[error("cannot serve pages")]
+    #[error("the HTTP server failed")]
     Serve(#[from] io::Error),
 }
 
@@ -94,7 +94,7 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
     let telling = tokio::spawn(notifier.clone().run(untold));
     if config.listen.is_wildcard() || !config.listen.is_local() {
         tracing::warn!(
-            "the console listens on {}: use https:// there, or passwords cross the network as they are",
+            "the console listens on {}: connect with https://, because http:// sends passwords unencrypted",
             config.listen
         );
     }

@@ -40,9 +40,9 @@ pub(crate) fn is_local(url: &Uri) -> bool {
 
 /// Parses a user-supplied HTTP or HTTPS URL.
 pub(crate) fn parse_address(url: &str) -> Result<Uri, String> {
-    let uri: Uri = url.parse().map_err(|error| format!("“{url}” is no address: {error}"))?;
+    let uri: Uri = url.parse().map_err(|error| format!("“{url}” is not a valid URL: {error}"))?;
     if !matches!(uri.scheme_str(), Some("http" | "https")) || uri.host().is_none() {
-        return Err(format!("“{url}” is no address; it begins with https:// or http://"));
+        return Err(format!("“{url}” is not a valid URL; it must begin with https:// or http://"));
     }
     Ok(uri)
 }
@@ -83,7 +83,7 @@ mod tests {
             return;
         }
         let mut again = Command::new(env::current_exe().unwrap());
-        again.args(["--exact", "http::tests::what_is_sent_to_this_host_passes_no_proxy"]).env("HTTP_PROXY", PROXY);
+        again.args(["--exact", std::thread::current().name().unwrap()]).env("HTTP_PROXY", PROXY);
         for name in ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY", "no_proxy", "NO_PROXY"] {
             again.env_remove(name);
         }

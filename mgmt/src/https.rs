@@ -21,7 +21,7 @@ const GENERATED_SUBJECT: &str = "CN=rcgen self signed cert";
 #[derive(Debug, thiserror::Error)]
 pub enum HttpsError {
     /// Generating the self-signed certificate failed.
-    #[error("cannot make a certificate for HTTPS")]
+    #[error("cannot generate a certificate for HTTPS")]
     Make(#[from] rcgen::Error),
     /// Storing the generated certificate or key failed.
     #[error(transparent)]

@@ -1,20 +1,25 @@
-//! Times, durations and rates as pages and files show them. Pure.
+//! Formats times, durations, states and rates for pages and exports. Pure.
 //!
 //! Times leave the console as RFC 3339 in UTC; the browser shows them in its viewer's time zone.
 
+use pflex_common::display::{format_ms, state_label};
 pub(crate) use pflex_common::{
     clock::{rfc3339 as time, wall_ms as now_ms},
     escape::csv_cell,
     size::format_size as size,
 };
 
-/// In its largest sensible unit: `45 s`, `12 min`, `3 h`, `9 days`.
+/// Formats a duration, without fractions of a second from one second on: `45 s`, `12m`, `3h`, `9d4h`.
 pub(crate) fn duration(ms: u64) -> String {
-    match ms / 1_000 {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7_200 => format!("{} min", seconds / 60),
-        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} days", seconds / 86_400),
+    format_ms(if ms < 1_000 { ms } else { ms - ms % 1_000 })
+}
+
+/// Returns the label that pages show for a state. JSON and CSV keep the API value.
+pub(crate) fn state(api_value: &str) -> &str {
+    match api_value {
+        "maintenance" => "in maintenance",
+        "out of service" => "down",
+        other => state_label(other),
     }
 }
 
@@ -39,7 +44,7 @@ mod tests {
 
     #[test]
     fn words_fit_their_numbers() {
-        assert_eq!([5_000, 600_000, 7_200_000, 900_000_000].map(duration), ["5 s", "10 min", "2 h", "10 days"]);
+        assert_eq!([5_000, 600_000, 7_200_000, 900_000_000].map(duration), ["5 s", "10m", "2h", "10d10h"]);
         assert_eq!([850.0, 3_210.0, 1_500_000.0].map(latency), ["850 µs", "3.2 ms", "1.5 s"]);
         assert_eq!((percent(1, 3), percent(1, 0), percent(u64::MAX, u64::MAX)), (33, 100, 100));
     }

@@ -1,4 +1,4 @@
-//! The console as browsers and programs meet it, where the cluster answers logins and nothing else.
+//! Tests logins, sessions, CSRF protection and limits over HTTP, against a fake MDM that only handles users.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod kit;
@@ -27,7 +27,7 @@ async fn a_stranger_is_led_to_the_login_and_back() {
     assert_eq!((right.status, right.header("location")), (303, "/volumes"));
     let cookie = right.header("set-cookie");
     assert!(cookie.contains("HttpOnly") && cookie.contains("SameSite=Strict"), "{cookie}");
-    // Browsers leave out a tab, and then the second one is the first.
+    // Browsers strip tabs from URLs, so the second target is equivalent to the first.
     for elsewhere in ["%2F%2Fevil.example", "%2F%09%2Fevil.example"] {
         let form = format!("user=alice&password=right&next={elsewhere}");
         assert_eq!(console.form("/login", "", &form).await.header("location"), "/", "{elsewhere}");
@@ -104,7 +104,7 @@ async fn a_form_shows_what_is_set_but_no_password() {
 
 #[tokio::test]
 async fn tokens_are_renewed_behind_the_cookie_and_a_logout_ends_it() {
-    // Each token ends before the next request.
+    // Each access token expires before the next request.
     let console = console(Some(FakeUsers::with_access_ms(1))).await;
     let alice = console.login(ALICE).await;
     let mut page = console.page("/", &alice).await;
@@ -155,7 +155,7 @@ async fn the_openapi_document_and_the_routes_are_the_same() {
             let json = [("cookie", alice.as_str()), ("content-type", "application/json")];
             let answer =
                 console.ask(&method.to_uppercase(), path, &json, if method == "post" { "{}" } else { "" }).await;
-            // A change without proof is refused by its handler; another method, and another path, by the router.
+            // The handler rejects a POST without a CSRF token; the router would reject a wrong method or path.
             let expected: &[u16] = if method == "post" { &[403] } else { &[200, 400, 501, 502, 503, 409] };
             assert!(expected.contains(&answer.status), "{method} {path}: {} {}", answer.status, answer.body);
         }
@@ -174,7 +174,7 @@ async fn who_was_disabled_is_out_within_seconds_and_acknowledges_nothing_more() 
     let page = console.page("/", &alice).await;
     assert_eq!(page.status, 200);
     console.users.disable(ALICE.0);
-    // At once: the page was asked for a moment ago, and nobody asks the cluster for the next one.
+    // The role is rechecked for an action, although the session was confirmed a moment ago.
     let answer = console.form("/do/alerts/acknowledge", &alice, &format!("alert=1&csrf={}", csrf(&page.body))).await;
     assert_eq!(answer.status, 403, "{}", answer.body);
     let began = std::time::Instant::now();
@@ -194,7 +194,7 @@ async fn behind_a_tls_proxy_cookies_are_secure_and_each_browser_has_its_own_addr
     assert!(answer.header("set-cookie").ends_with("; Secure"), "{}", answer.header("set-cookie"));
     assert_eq!(behind.users.last_login_from(), "192.0.2.7");
 
-    // Whoever else writes the header is who they are.
+    // `X-Forwarded-For` from any other address is ignored.
     let elsewhere = console_behind(Some("127.0.0.9"), Some(users())).await;
     let answer = elsewhere.ask("POST", "/login", &from, login).await;
     assert!(answer.status == 303 && !answer.header("set-cookie").contains("Secure"), "{}", answer.header("set-cookie"));
@@ -223,14 +223,14 @@ async fn a_program_comes_with_a_token_of_the_cluster() {
     assert_eq!(console.ask("GET", "/api/v1/alerts", &headers, "").await.body, "[]");
     let done = console.ask("POST", "/api/v1/alerts/webhook", &headers, "{\"url\":\"\"}").await;
     assert_eq!(done.status, 200, "{}", done.body);
-    // Alerts can be read just when the cluster answers nobody, by whom it knew.
+    // Known users can still read alerts while the cluster is unresponsive.
     console.users.fall_silent();
     assert_eq!(console.ask("GET", "/api/v1/alerts", &headers, "").await.status, 200);
     let unknown = format!("Bearer {}", pflex_proto::bearer::Bearer::new(9, [9; 32]));
     assert_eq!(console.ask("GET", "/api/v1/alerts", &[("authorization", &unknown)], "").await.status, 503);
 }
 
-/// A request that is sent and whose answer nobody waits for yet. `rest` are its other headers and its body.
+/// Sends a request without waiting for the response. `rest` holds the remaining headers and the body.
 async fn begun(url: &str, what: &str, rest: &str) -> TcpStream {
     let address = url.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -245,11 +245,15 @@ const VIEWERS: usize = 200;
 async fn an_mdm_that_answers_slowly_is_explained_and_holds_up_no_page_that_needs_none() {
     let console = console(Some(users().slow())).await;
     let alice = console.login(ALICE).await;
-    // Both at once: the list waits for its answer, and the overview does not wait for the list.
+    // Concurrent requests: the list blocks on the MDM, and must not block the overview.
     let (list, overview) = tokio::join!(console.page("/volumes", &alice), console.page("/", &alice));
     assert_eq!(overview.status, 200);
     assert_eq!(list.status, 503, "{}", list.body);
-    assert!(list.body.contains("no answer in time") || list.body.contains("no MDM leader answers"), "{}", list.body);
+    assert!(
+        list.body.contains("the request timed out") || list.body.contains("no MDM leader is reachable"),
+        "{}",
+        list.body
+    );
 }
 
 #[tokio::test]
@@ -268,7 +272,7 @@ async fn logins_that_wait_for_the_cluster_have_a_bound_and_the_next_one_is_told(
     }
     let refused = console.form("/login", "", "user=alice&password=right").await;
     assert_eq!(refused.status, 503);
-    assert!(refused.body.contains("too many people log in at once"), "{}", refused.body);
+    assert!(refused.body.contains("too many logins are in progress"), "{}", refused.body);
 }
 
 #[tokio::test]
@@ -280,7 +284,7 @@ async fn two_hundred_viewers_follow_at_once() {
         let stream = begun(&console.url, "GET /live", &format!("cookie: {alice}\r\n\r\n")).await;
         followers.push(BufReader::new(stream).lines());
     }
-    // All are open, and each hears that there is something to see, also through a proxy.
+    // Every stream receives an event, and disables proxy buffering.
     for follower in &mut followers {
         let mut head = String::new();
         loop {

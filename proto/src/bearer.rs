@@ -1,16 +1,16 @@
-//! The tokens by which people and programs are known: what stands after `authorization: Bearer` in a call.
+//! Bearer tokens, which authenticate users and programs: the value after `authorization: Bearer` in a call.
 //!
-//! `pflex_`, the number under which the cluster knows the token, and 32 random bytes, both in hexadecimal. The cluster keeps
-//! only a hash of the random part, so that nobody who reads its state can say the token.
+//! A token is `pflex_`, then its id and a secret of 32 random bytes, both in hexadecimal. The cluster stores only a
+//! hash of the secret, so its state does not reveal any token.
 //!
-//! The last 10 bytes of a token that expires are a marker and its lifetime instead ([`with_lifetime`]). The hash covers them, so
-//! the holder cannot change them, and the state needs no field for them.
+//! In a token that expires, the last 10 bytes of the secret are a marker and the lifetime ([`with_lifetime`]). The hash
+//! covers them, so the holder cannot change them, and the state needs no field for them.
 
 use std::{fmt, str::FromStr};
 
 use ring::digest::{SHA256, digest};
 
-/// The metadata key.
+/// The gRPC metadata key that carries the token.
 pub const AUTHORIZATION: &str = "authorization";
 
 const SCHEME: &str = "Bearer ";
@@ -21,66 +21,67 @@ const SECRET_BYTES: usize = 32;
 const LIFETIME_MARKER: &[u8] = b"ttl1";
 const MARKER_AT: usize = 22;
 const LIFETIME_AT: usize = MARKER_AT + LIFETIME_MARKER.len();
-/// What fits into six bytes: some 8,900 years.
+/// The longest lifetime that fits into six bytes: about 8,900 years.
 const MAX_LIFETIME_MS: u64 = (1 << 48) - 1;
 
-/// A token; never printed by `{:?}` (I7).
+/// A bearer token. `Debug` omits the secret (I7).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Bearer {
     id: u64,
     secret: [u8; SECRET_BYTES],
 }
 
-/// Text that is no token.
+/// The error for text that is not a valid token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this is no token of pflex: one begins with `{PREFIX}` and has 80 hexadecimal digits after it")]
+#[error("not a valid pflex token: expected `{PREFIX}` followed by 80 hexadecimal digits")]
 pub struct ParseBearerError;
 
 impl Bearer {
-    /// The token of this number with this random part.
+    /// Creates a token from its id and secret.
     pub const fn new(id: u64, secret: [u8; SECRET_BYTES]) -> Self {
         Self { id, secret }
     }
 
-    /// The number under which the cluster knows it.
+    /// Returns the id under which the cluster stores the token.
     pub const fn id(&self) -> u64 {
         self.id
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the hash of the secret, which is all that the cluster stores.
     pub fn hash(&self) -> [u8; 32] {
         hash(&self.secret)
     }
 
-    /// The lifetime that [`with_lifetime`] put into it. Trust it only after the hash has matched.
+    /// Returns the lifetime that [`with_lifetime`] embedded. Trust it only after the hash has matched.
     pub fn lifetime_ms(&self) -> Option<u64> {
         let bytes = self.secret[MARKER_AT..].strip_prefix(LIFETIME_MARKER)?;
         Some(bytes.iter().fold(0, |ms, byte| (ms << 8) | u64::from(*byte)))
     }
 
-    /// The value of the metadata.
+    /// Returns the value of the `authorization` metadata.
     pub fn header(&self) -> String {
         format!("{SCHEME}{self}")
     }
 
-    /// From the value of the metadata.
+    /// Parses the value of the `authorization` metadata.
     ///
     /// # Errors
-    /// When it is another scheme, or no token of ours.
+    /// If the scheme is not `Bearer`, or the token is malformed.
     pub fn from_header(value: &str) -> Result<Self, ParseBearerError> {
         let (scheme, token) = value.split_at_checked(SCHEME.len()).ok_or(ParseBearerError)?;
         if scheme.eq_ignore_ascii_case(SCHEME) { token.trim().parse() } else { Err(ParseBearerError) }
     }
 }
 
-/// Makes a random secret one that expires `lifetime_ms` of wall-clock time after its credential was created.
+/// Embeds a lifetime in a random secret: the token expires `lifetime_ms` of wall-clock time after its credential was
+/// created.
 pub fn with_lifetime(mut secret: [u8; SECRET_BYTES], lifetime_ms: u64) -> [u8; SECRET_BYTES] {
     secret[MARKER_AT..LIFETIME_AT].copy_from_slice(LIFETIME_MARKER);
     secret[LIFETIME_AT..].copy_from_slice(&lifetime_ms.min(MAX_LIFETIME_MS).to_be_bytes()[2..]);
     secret
 }
 
-/// What is kept of the random part of a token.
+/// Returns the SHA-256 of a token's secret.
 pub fn hash(secret: &[u8; SECRET_BYTES]) -> [u8; 32] {
     digest(&SHA256, secret).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }

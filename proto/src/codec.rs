@@ -24,21 +24,21 @@ pub enum CodecError {
         missing: usize,
     },
     /// Bytes left over after the last field.
-    #[error("{extra} bytes too many")]
+    #[error("{extra} unexpected trailing bytes")]
     TrailingBytes {
         /// The number of leftover bytes.
         extra: usize,
     },
     /// A list or string longer than allowed.
-    #[error("a list of {count} where at most {limit} are allowed")]
+    #[error("a list has {count} elements, the limit is {limit}")]
     TooLong {
         /// The length that the input claims.
         count: usize,
-        /// The bound.
+        /// The maximum length.
         limit: usize,
     },
     /// An enum tag or other value that is invalid for its type.
-    #[error("{value} is no {what}")]
+    #[error("invalid {what}: {value}")]
     BadTag {
         /// The name of the type.
         what: &'static str,
@@ -252,7 +252,7 @@ impl<T: Wire> Wire for Option<T> {
 
 impl<T: Wire> Wire for Vec<T> {
     fn encode(&self, out: &mut Vec<u8>) {
-        u32::try_from(self.len()).expect("no list of ours nears 2^32 elements").encode(out);
+        u32::try_from(self.len()).expect("encoded lists are far below 2^32 elements").encode(out);
         for item in self {
             item.encode(out);
         }
@@ -265,7 +265,7 @@ impl<T: Wire> Wire for Vec<T> {
 
 impl Wire for String {
     fn encode(&self, out: &mut Vec<u8>) {
-        u32::try_from(self.len()).expect("no string of ours nears 4 GiB").encode(out);
+        u32::try_from(self.len()).expect("encoded strings are far below 4 GiB").encode(out);
         out.extend_from_slice(self.as_bytes());
     }
 

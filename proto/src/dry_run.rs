@@ -1,10 +1,10 @@
-//! How a dry run travels: as the real request, under the path `/dry-run/pflex.v1.Service/Method`.
+//! The wire form of a dry run: the real request, sent to the path `/dry-run/pflex.v1.Service/Method`.
 //!
-//! The leader answers with the refusal that the real request would get, or else with an empty message, and changes nothing.
-//! The request needs no session.
+//! The leader replies with the error that the real request would get, or else with an empty message, and changes
+//! nothing. The request needs no session.
 //!
-//! It is a path, and not a field or metadata, because an older MDM would ignore those and execute the request. It answers an
-//! unknown path with UNIMPLEMENTED.
+//! The marker is in the path because an older MDM would ignore a field or metadata and execute the request, whereas it
+//! answers an unknown path with UNIMPLEMENTED.
 
-/// What precedes the path of the method.
+/// The prefix of the method's path in a dry run.
 pub const PREFIX: &str = "/dry-run";

@@ -1,9 +1,10 @@
-//! How far a component has followed its cluster, as it says in every call and keeps on its disk.
+//! The newest position in the cluster's history that a component has seen. It is persisted, and sent with every call,
+//! to detect MDM rollback.
 //!
-//! MDMs may come back with files of before: a host's snapshot, a restored disk. Nothing in such files says that they are
-//! old, but whoever followed the cluster further knows. A revision alone would not do: MDMs of before count on from where
-//! their files end, and soon have a revision of that number, too. So each leadership has a random mark, and a point in the
-//! history is a revision and the mark of the leadership that made it.
+//! MDMs may restart from old files, such as a host snapshot or a restored disk. The files do not show that they are
+//! old, but a component that has seen later changes can tell. A revision alone is not enough: rolled-back MDMs soon
+//! reuse the same numbers. So each leader's term of office has a random mark, and a position is a revision plus the
+//! mark under which it was committed.
 
 use std::{fmt, str::FromStr};
 
@@ -14,44 +15,44 @@ use crate::{
     pb,
 };
 
-/// The random mark of a leadership; 0: not known, and nothing is compared.
+/// The random mark of one leader's term of office. 0 means unknown, and is not compared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LeadershipMark(pub u64);
 
-/// The newest point in the history of a cluster that a component has followed.
+/// The newest position in the cluster's history that a component has seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Followed {
-    /// Revisions of two generations say nothing of one another (S19).
+    /// The cluster generation. Revisions of different generations are not comparable (S19).
     pub generation: ClusterGeneration,
     /// The newest revision.
     pub revision: Revision,
-    /// The leadership that it belongs to.
+    /// The mark under which the revision was committed.
     pub leadership: LeadershipMark,
 }
 
 impl Followed {
-    /// The point that an MDM of this generation says it has reached.
+    /// Converts the position that an MDM of this generation reported.
     pub const fn reached(generation: ClusterGeneration, point: &pb::HistoryPoint) -> Self {
         Self { generation, revision: Revision(point.revision), leadership: LeadershipMark(point.leadership) }
     }
 
-    /// Whether it lies later in the history of one cluster.
+    /// Whether this position is later than `other` in the history of the same cluster.
     pub fn is_after(&self, other: &Self) -> bool {
         (self.generation, self.revision) > (other.generation, other.revision)
     }
 }
 
-/// As it stands in the metadata of a call: `GENERATION.REVISION.MARK`.
+/// The form used in call metadata: `GENERATION.REVISION.MARK`.
 impl fmt::Display for Followed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{:x}", self.generation, self.revision, self.leadership.0)
     }
 }
 
-/// A text that says no point in a history.
+/// The error for text that is not a valid history position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("it is not GENERATION.REVISION.MARK")]
+#[error("expected GENERATION.REVISION.MARK")]
 pub struct NotAPoint;
 
 impl FromStr for Followed {

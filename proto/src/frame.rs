@@ -140,7 +140,7 @@ pub enum FrameError {
         computed: u32,
     },
     /// The frame format version is not supported.
-    #[error("frame version {found}, this side speaks {FRAME_VERSION}")]
+    #[error("unsupported frame version {found}; this release supports {FRAME_VERSION}")]
     BadVersion {
         /// The version in the frame.
         found: u8,
@@ -154,13 +154,13 @@ pub enum FrameError {
         flags: u16,
     },
     /// The body or payload exceeds its size limit.
-    #[error("a {part} of {length} bytes, at most {limit} are allowed")]
+    #[error("frame {part} has {length} bytes, the limit is {limit}")]
     TooLarge {
         /// "body" or "payload".
         part: &'static str,
         /// What the header claims.
         length: u32,
-        /// The bound.
+        /// The maximum length.
         limit: u32,
     },
     /// The body does not decode.

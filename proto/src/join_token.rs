@@ -1,7 +1,8 @@
-//! The token with which a process joins a cluster: a secret for the cluster, and by what the process knows the cluster.
+//! Join tokens: a secret that admits one process to a cluster, and a fingerprint with which that process verifies the
+//! cluster.
 //!
-//! `pflex_`, as a [`Bearer`], then a dot and the beginning of the SHA-256 of the authority's certificate. So the process speaks
-//! to nobody else, whoever answers at the address.
+//! A token is a [`Bearer`], a dot, and a prefix of the SHA-256 of the CA certificate. The fingerprint keeps the process
+//! from sending the secret to an impostor at the MDM's address.
 
 use std::{fmt, str::FromStr};
 
@@ -9,15 +10,15 @@ use ring::digest::{SHA256, digest};
 
 use crate::bearer::Bearer;
 
-/// Bytes of the hash: nobody finds another certificate with the same ones.
+/// Length of the hash prefix: 128 bits resist a second-preimage attack.
 const FINGERPRINT_BYTES: usize = 16;
 
-/// By what an authority's certificate is known.
+/// The fingerprint of a CA certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Fingerprint([u8; FINGERPRINT_BYTES]);
 
 impl Fingerprint {
-    /// Of a certificate, as DER.
+    /// Computes the fingerprint of a DER-encoded certificate.
     pub fn of(certificate: &[u8]) -> Self {
         let hash = digest(&SHA256, certificate);
         Self(hash.as_ref()[..FINGERPRINT_BYTES].try_into().expect("SHA-256 is longer"))
@@ -41,18 +42,18 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// What lets one process join; its secret is never printed by `{:?}` (I7).
+/// A token that lets one process join the cluster. `Debug` omits the secret (I7).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinToken {
-    /// What the cluster asks for.
+    /// The credential that the joining process presents.
     pub secret: Bearer,
-    /// Who signed for the cluster's MDMs.
+    /// The fingerprint of the CA that signed the MDMs' certificates.
     pub authority: Fingerprint,
 }
 
-/// Text that is no such token.
+/// The error for text that is not a valid join token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this is no token to join with; `pflex cluster join-token create` makes one")]
+#[error("not a valid join token; create one with `pflex cluster join-token create`")]
 pub struct ParseJoinTokenError;
 
 impl fmt::Display for JoinToken {

@@ -3,10 +3,10 @@
 
 tonic::include_proto!("pflex.v1");
 
-/// For the gRPC reflection service.
+/// The encoded file descriptors, for the gRPC reflection service.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pflex.descriptors.bin"));
 
-// Secrets and token keys never reach a log (I7): these messages print that they exist and nothing of what they hold.
+// Implements `Debug` without the message's fields, so that secrets and token keys never reach a log (I7).
 macro_rules! hidden_debug {
     ($($name:ident),*) => {$(
         impl std::fmt::Debug for $name {

@@ -58,7 +58,7 @@ pub enum MalformedMessage {
         source: BadUuid,
     },
     /// A field with an invalid value.
-    #[error("field `{field}` has the impossible value {value}")]
+    #[error("field `{field}` has the invalid value {value}")]
     Value {
         /// Which field.
         field: &'static str,

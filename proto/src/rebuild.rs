@@ -1,24 +1,24 @@
-//! How fast a pool's copies are filled, and what space is kept for that: an operator's choice,
-//! kept by the MDM, carried out by each device for itself.
+//! A pool's rebuild policy: the resync rate, and the spare space reserved for rebuilds. The operator sets it, the MDM
+//! stores it, and each device enforces it locally.
 
 use std::fmt;
 
 use crate::{pb, pg::MalformedMessage};
 
-/// What filling copies may take from applications.
+/// When the resync rate limit applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum RebuildMode {
-    /// As fast as it goes.
+    /// Never: resync runs at full speed.
     Unlimited,
-    /// Never more than the limits.
+    /// Always.
     Limit,
-    /// The limits hold while applications use the device.
+    /// Only while clients have IO on the device.
     #[default]
     FavorAppIo,
 }
 
 impl RebuildMode {
-    /// Its name on the command line.
+    /// Returns the mode's name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Unlimited => "unlimited",
@@ -29,7 +29,7 @@ impl RebuildMode {
 }
 
 impl RebuildMode {
-    /// In persisted formats, and in the protobuf.
+    /// Returns the mode's number in stored formats and in protobuf.
     pub const fn number(self) -> u32 {
         match self {
             Self::Unlimited => 1,
@@ -38,7 +38,7 @@ impl RebuildMode {
         }
     }
 
-    /// Of [`Self::number`].
+    /// The inverse of [`Self::number`].
     pub const fn from_number(number: u32) -> Option<Self> {
         match number {
             1 => Some(Self::Unlimited),
@@ -55,28 +55,28 @@ impl fmt::Display for RebuildMode {
     }
 }
 
-/// A pool's policy. The limits are those of one device that fills copies of others; a copy that is filled from several
-/// devices gets the sum.
+/// A pool's rebuild policy. The limits apply to each source device, so a target that is resynced from several devices
+/// receives their sum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RebuildPolicy {
-    /// When the limits hold.
+    /// When the limits apply.
     pub mode: RebuildMode,
-    /// Bytes a second that a device sends to copies it fills; 0: no such limit.
+    /// Maximum resync bytes per second that a device sends; 0 means unlimited.
     pub bytes_per_second: u64,
-    /// Chunks of 1 MiB that a device copies at once, over all its groups.
+    /// Maximum chunks that a device resyncs concurrently, across all its PGs.
     pub concurrency: u32,
-    /// Nothing is copied until it is resumed.
+    /// Whether resync is paused.
     pub paused: bool,
-    /// Of each device's space so much is kept for copies that lose their place: clients get none of it.
+    /// The percentage of each device that is reserved for rebuilding replicas; client writes cannot use it.
     pub spare_percent: u32,
 }
 
 impl RebuildPolicy {
-    /// No device copies more at once.
+    /// Upper limit of `concurrency`.
     pub const MAX_CONCURRENCY: u32 = 64;
-    /// No more of a device is kept.
+    /// Upper limit of `spare_percent`.
     pub const MAX_SPARE_PERCENT: u32 = 50;
-    /// The least limit: below, a chunk would take longer than anybody waits for one.
+    /// The lowest rate limit: at less, copying one chunk could exceed the timeouts that wait for it.
     pub const LEAST_BYTES_PER_SECOND: u64 = 1 << 20;
 }
 

@@ -4,7 +4,7 @@
 
 const PREFIX: &str = "id:";
 
-/// The text that stands for the object with this id.
+/// Returns the reference to the object with this id.
 pub fn by_id(id: impl Into<u64>) -> String {
     format!("{PREFIX}{}", id.into())
 }
@@ -15,7 +15,7 @@ pub fn id_of(reference: &str) -> Option<u64> {
 }
 
 impl crate::pb::EntityKind {
-    /// The kind as messages and the command line write it.
+    /// Returns the kind's name in messages and on the command line.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Unspecified => "object",

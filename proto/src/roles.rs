@@ -1,7 +1,8 @@
-//! Which role each method of the client API takes, in one table: a server whose method is missing here does not start.
+//! The role that each method of the client API requires. An MDM does not start if one of its methods is missing from
+//! the table.
 //!
-//! The table counts where callers must be known. A method for components is for nobody else, not even administrators: keys
-//! that sign tokens, words about disks and votes about copies are no person's.
+//! The table applies when authentication is required. Methods for components are closed to all users, even
+//! administrators: they hand out the keys that sign tokens, or accept reports on devices and replicas.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -9,19 +10,19 @@ use crate::pb::UserRole;
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
-/// What somebody may do. Each may do what those before it may.
+/// A user's role. Each role includes the permissions of the previous ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Looks at everything but secrets.
+    /// Reads everything except secrets.
     Monitor,
-    /// Works with volumes, clients, servers and disks.
+    /// Also manages volumes, clients, servers and devices.
     Operator,
-    /// Also with members, settings, backups and users.
+    /// Also manages MDM members, settings, backups and users.
     Admin,
 }
 
 impl Role {
-    /// As it is stored: never another number.
+    /// Returns the role's number in stored state. These numbers must never change.
     pub const fn code(self) -> u32 {
         match self {
             Self::Monitor => 1,
@@ -30,7 +31,7 @@ impl Role {
         }
     }
 
-    /// The role of a code.
+    /// The inverse of [`Self::code`].
     pub const fn of(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::Monitor),
@@ -40,7 +41,7 @@ impl Role {
         }
     }
 
-    /// As people write it.
+    /// Returns the role's name on the command line and in messages.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Monitor => "monitor",
@@ -49,7 +50,7 @@ impl Role {
         }
     }
 
-    /// As a request has it.
+    /// Converts from the protobuf enum.
     pub const fn from_message(role: UserRole) -> Option<Self> {
         match role {
             UserRole::Unspecified => None,
@@ -59,7 +60,7 @@ impl Role {
         }
     }
 
-    /// For an answer.
+    /// Converts to the protobuf enum.
     pub const fn to_message(self) -> UserRole {
         match self {
             Self::Monitor => UserRole::Monitor,
@@ -72,7 +73,7 @@ impl Role {
 /// Who may call a method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {
-    /// Everybody: it is how one becomes known.
+    /// Anyone, without authentication, as for logging in.
     Nothing,
     /// The cluster's own processes.
     Component,
@@ -80,7 +81,7 @@ pub enum Need {
     Server,
     /// Storage clients.
     Client,
-    /// Somebody with this role, and the cluster's own processes.
+    /// Users with at least this role, and the cluster's own processes.
     Role(Role),
 }
 
@@ -170,7 +171,7 @@ const TABLE: &[(Need, &[&str])] = &[
             "SdcManagement/Stats",
             "LogFilters/Show",
             "Users/CreateLoginCode",
-            // One's own password; the others' take an administrator, which the method itself sees to.
+            // Any user may change their own password; the method itself requires an administrator for other users.
             "Users/ChangeUser",
         ],
     ),
@@ -268,7 +269,7 @@ static NEEDS: LazyLock<HashMap<&'static str, Need>> = LazyLock::new(|| {
     TABLE.iter().flat_map(|(need, methods)| methods.iter().map(move |method| (*method, *need))).collect()
 });
 
-/// Who may call the method of this request path, `/pflex.v1.Admin/ListVolumes`; none if there is no such method.
+/// Returns who may call the method at `path`, such as `/pflex.v1.Admin/ListVolumes`; `None` for an unknown method.
 pub fn need(path: &str) -> Option<Need> {
     NEEDS.get(path.strip_prefix("/pflex.v1.")?).copied()
 }

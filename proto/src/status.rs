@@ -1,11 +1,11 @@
-//! How an error of the MDM travels: a gRPC status, and metadata that programs read.
+//! The wire form of MDM errors: a gRPC status with machine-readable metadata.
 //!
 //! | metadata | meaning |
 //! |---|---|
 //! | `pflex-reason` | one of [`Reason`], so that clients need not parse messages |
 //! | `pflex-leader-id`, `pflex-leader-address`, `pflex-leader-term` | with `not-leader`: where to go, if known |
 //! | `pflex-retry-after-ms` | with `overloaded`: when to try again; clients add jitter |
-//! | `pflex-oldest-revision` | with `compacted`: the oldest revision from which a watcher could go on here |
+//! | `pflex-oldest-revision` | with `compacted`: the oldest revision from which a watch can resume here |
 //!
 //! FAILED_PRECONDITION with `not-leader`, RESOURCE_EXHAUSTED with `overloaded` and DEADLINE_EXCEEDED with
 //! `deadline-passed` mean *not appended*: retry freely. Everything after a request was sent and not
@@ -22,31 +22,32 @@ const LEADER_TERM: &str = "pflex-leader-term";
 const RETRY_AFTER_MS: &str = "pflex-retry-after-ms";
 const OLDEST_REVISION: &str = "pflex-oldest-revision";
 
-/// The metadata key by which a client names its cluster.
+/// The metadata key for the caller's cluster id.
 pub const CLUSTER_ID: &str = "pflex-cluster-id";
-/// The metadata key by which a client says which generation of the cluster it has seen: an older one refuses it (S19).
+/// The metadata key for the newest cluster generation that the caller has seen. An MDM of an older one refuses the call
+/// (S19).
 pub const CLUSTER_GENERATION: &str = "pflex-cluster-generation";
-/// The metadata key by which a client says how far it has followed the cluster ([`crate::followed::Followed`]): MDMs that lack
-/// that refuse it (S18).
+/// The metadata key for the caller's history position ([`crate::followed::Followed`]). An MDM whose history lacks that
+/// position refuses the call (S18).
 pub const FOLLOWED: &str = "pflex-followed";
-/// The metadata key by which a client that says so names itself, for those who look why it was refused.
+/// The metadata key for the caller's name, sent with the history position so that a refusal can be attributed.
 pub const CALLER: &str = "pflex-caller";
-/// The id of the SDS that opens a heartbeat stream.
+/// The metadata key for the id of the SDS that opens a heartbeat stream.
 pub const SDS_ID: &str = "pflex-sds-id";
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal / $code:ident,)*) => {
-        /// Why a request failed, for programs.
+        /// The machine-readable reason why a request failed.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Reason { $($(#[$doc])* $name,)* }
 
         impl Reason {
-            /// As it stands in the metadata.
+            /// Returns the reason's spelling in the metadata.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$name => $text),* }
             }
 
-            /// The gRPC code it goes with.
+            /// Returns the gRPC status code for this reason.
             pub const fn code(self) -> Code {
                 match self { $(Self::$name => Code::$code),* }
             }
@@ -61,17 +62,17 @@ macro_rules! reasons {
 reasons! {
     /// This member is not the leader; nothing was appended.
     NotLeader = "not-leader" / FailedPrecondition,
-    /// Proposed, and then lost sight of: it may commit or not.
+    /// The command was proposed, but may or may not commit.
     UnknownOutcome = "unknown-outcome" / Unavailable,
-    /// No quorum: nothing can be decided now.
+    /// The MDMs have no quorum, so nothing can be committed.
     NoQuorum = "no-quorum" / Unavailable,
     /// The exactly-once session is unknown or expired; the outcome of its unanswered requests is unknown (S17).
     SessionExpired = "session-expired" / FailedPrecondition,
-    /// The cluster was restored from a backup: an SDS reports what it knew before, and then registers (S19).
+    /// The cluster was restored from a backup: the SDS must report its earlier state before it registers (S19).
     ReportFirst = "report-first" / FailedPrecondition,
-    /// The caller has seen a newer generation of the cluster than this member is of (S19).
+    /// The caller has seen a newer cluster generation than this member has (S19).
     OlderGeneration = "older-generation" / FailedPrecondition,
-    /// The caller has followed the cluster further than this member has ever been: its files are older (S18).
+    /// The caller has seen changes that this member's history lacks: the member was rolled back (S18).
     OlderHistory = "older-history" / FailedPrecondition,
     /// The request's sequence is below the session's low-water mark; its outcome is forgotten.
     OutcomeForgotten = "outcome-forgotten" / FailedPrecondition,
@@ -81,44 +82,44 @@ reasons! {
     AlreadyExists = "already-exists" / AlreadyExists,
     /// Something still uses the object.
     InUse = "in-use" / FailedPrecondition,
-    /// A state forbids it now.
+    /// The current state does not allow the request.
     Precondition = "precondition" / FailedPrecondition,
     /// The compare-and-set names an old epoch.
     StaleEpoch = "stale-epoch" / Aborted,
-    /// A value can never be accepted.
+    /// An argument is invalid.
     Invalid = "invalid" / InvalidArgument,
     /// A documented limit is reached.
     LimitReached = "limit-reached" / ResourceExhausted,
     /// Not enough capacity.
     NoCapacity = "no-capacity" / FailedPrecondition,
-    /// Too much at once; try again later.
+    /// The member is overloaded; retry later.
     Overloaded = "overloaded" / ResourceExhausted,
-    /// The caller is of another cluster.
+    /// The caller belongs to another cluster.
     WrongCluster = "wrong-cluster" / FailedPrecondition,
-    /// The caller did not prove who it is, or its token has ended: log in again.
+    /// The caller is not authenticated, or its token has expired: log in again.
     NotLoggedIn = "not-logged-in" / Unauthenticated,
-    /// The caller may not do this.
+    /// The caller lacks the permission.
     NotAllowed = "not-allowed" / PermissionDenied,
-    /// The updates after the watcher's revision are not held any more; list again.
+    /// The updates after the watcher's revision were compacted away; fetch the full state again.
     Compacted = "compacted" / OutOfRange,
-    /// This member has not applied yet what the caller has seen; ask another one (S18).
+    /// This member has not yet applied the revision that the caller has seen; try another one (S18).
     Behind = "behind" / Unavailable,
-    /// This member does not belong to the cluster any more; ask another one.
+    /// This member was removed from the cluster; try another one.
     Removed = "removed" / Unavailable,
     /// The caller's own deadline had passed before anything was appended.
     DeadlinePassed = "deadline-passed" / DeadlineExceeded,
-    /// A bug or a broken store; a person must look.
+    /// A bug or a corrupt store; needs an operator's attention.
     Internal = "internal" / Internal,
 }
 
 /// Where the leader is, as far as a member knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LeaderHint {
-    /// Its id.
+    /// The leader's id.
     pub id: Option<MdmId>,
-    /// Its client API, host:port.
+    /// The leader's client API address, as host:port.
     pub address: Option<String>,
-    /// The term it leads.
+    /// The Raft term.
     pub term: u64,
 }
 
@@ -129,11 +130,13 @@ pub fn status(reason: Reason, message: impl Into<String>) -> Status {
     status
 }
 
-/// The answer of a member that is not the leader.
+/// Builds the error of a member that is not the leader.
 pub fn not_leader(hint: &LeaderHint) -> Status {
     let message = match (&hint.id, &hint.address) {
-        (Some(id), Some(address)) => format!("not the leader; mdm {id} at {address} leads term {}", hint.term),
-        _ => format!("not the leader, and none is known in term {}", hint.term),
+        (Some(id), Some(address)) => {
+            format!("not the leader; the leader is MDM {id} at {address} (term {})", hint.term)
+        }
+        _ => format!("not the leader, and no leader is known in term {}", hint.term),
     };
     let mut status = status(Reason::NotLeader, message);
     let metadata = status.metadata_mut();
@@ -147,26 +150,26 @@ pub fn not_leader(hint: &LeaderHint) -> Status {
     status
 }
 
-/// The answer of a member with too much to do.
+/// Builds the error of an overloaded member.
 pub fn overloaded(message: impl Into<String>, retry_after_ms: u64) -> Status {
     let mut status = status(Reason::Overloaded, message);
     status.metadata_mut().insert(RETRY_AFTER_MS, retry_after_ms.into());
     status
 }
 
-/// The answer to a watcher whose revision is no longer held; `oldest` is the oldest that is.
+/// Builds the error for a watcher whose revision was compacted; `oldest` is the oldest revision still available.
 pub fn compacted(message: impl Into<String>, oldest: Revision) -> Status {
     let mut status = status(Reason::Compacted, message);
     status.metadata_mut().insert(OLDEST_REVISION, oldest.get().into());
     status
 }
 
-/// The reason of a status, if a server of ours made it.
+/// Returns the reason attached to a status; `None` if the status did not come from a pflex server.
 pub fn reason(status: &Status) -> Option<Reason> {
     Reason::parse(status.metadata().get(REASON)?.to_str().ok()?)
 }
 
-/// Where a not-leader status says the leader is.
+/// Returns the leader hint of a not-leader status.
 pub fn leader_hint(status: &Status) -> Option<LeaderHint> {
     if reason(status) != Some(Reason::NotLeader) {
         return None;
@@ -179,12 +182,12 @@ pub fn leader_hint(status: &Status) -> Option<LeaderHint> {
     })
 }
 
-/// How long an overloaded server asks to wait.
+/// Returns the retry delay that an overloaded server asks for.
 pub fn retry_after_ms(status: &Status) -> Option<u64> {
     status.metadata().get(RETRY_AFTER_MS)?.to_str().ok()?.parse().ok()
 }
 
-/// From which revision a member that compacted could still go on.
+/// Returns the oldest revision from which a watch can resume, from a compacted status.
 pub fn oldest_revision(status: &Status) -> Option<Revision> {
     status.metadata().get(OLDEST_REVISION)?.to_str().ok()?.parse().ok().map(Revision)
 }

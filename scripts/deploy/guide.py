@@ -45,7 +45,7 @@ def test(lab):
     assert "pflex_" in run(f"curl -sS --noproxy '*' --cacert '{app1.root}/var/lib/pflex/sdc/tls/ca-cert.pem' https://10.0.0.2:9200/metrics")
     with load:
         node3.power_off()
-        node1.wait("pflex status | grep 'lost: node3'")
+        node1.wait("pflex status | grep 'down: node3'")
         load.goes_on()
         guide.follow("Replacing a lost host", [node1, node2, node4])
         node2.power_off()

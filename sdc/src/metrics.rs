@@ -12,33 +12,33 @@ use crate::engine::metered::Usage;
 use crate::engine::volume::Statistics;
 
 pflex_common::instruments! {
-    /// What a client measures.
+    /// Metrics of a client (SDC).
     pub table TABLE of "SDC";
 
-    /// How long requests of applications took, with the time that limits held them back: `read`, `write` (with trims and
-    /// zeroes) and `flush`. Those that failed are among them.
+    /// Latency of application requests, including throttling delay and failed requests. Operations: `read`, `write`
+    /// (including trims and write-zeroes) and `flush`.
     IO_DURATION: Durations = "pflex.sdc.io.duration", "s", [VOLUME, "pflex.operation"];
-    /// Bytes that applications read and wrote.
+    /// Bytes read and written by applications.
     IO_TRANSFERRED: Counter = "pflex.sdc.io.transferred", "By", [VOLUME, "pflex.operation"];
-    /// Requests that failed for good.
+    /// Requests that failed permanently.
     IO_FAILED: Counter = "pflex.sdc.io.failed", "{request}", [VOLUME];
-    /// Attempts beyond the first: a server was busy, moved its groups, or did not answer.
+    /// Retried attempts, for example because a server was busy or unreachable, or a primary moved.
     IO_RETRIED: Counter = "pflex.sdc.io.retried", "{attempt}", [VOLUME];
-    /// The longest time that a request took or has waited so far, since the client started.
+    /// The highest request latency since the client started, including requests still in flight.
     IO_LONGEST_STALL: Gauge = "pflex.sdc.io.stall.longest", "s", [VOLUME];
-    /// Writes that are under way.
+    /// Writes in flight.
     WRITES_ACTIVE: UpDownCounter = "pflex.sdc.write.active", "{request}", [VOLUME];
 
-    /// Requests that the limits of the mapping held back.
+    /// Requests delayed by the mapping's IOPS or bandwidth limit.
     THROTTLED: Counter = "pflex.sdc.io.throttled", "{request}", [VOLUME];
-    /// For how long, all together.
+    /// Total time that requests were delayed by the mapping's limits.
     THROTTLED_TIME: TimeCounter = "pflex.sdc.io.throttled.time", "s", [VOLUME];
-    /// Requests that limits hold back now.
+    /// Requests currently delayed by the mapping's limits.
     THROTTLED_WAITING: UpDownCounter = "pflex.sdc.io.throttled.waiting", "{request}", [VOLUME];
 
-    /// NBD connections.
+    /// Open NBD connections.
     CONNECTIONS: UpDownCounter = "pflex.sdc.connection.count", "{connection}", [];
-    /// Storage servers that the cluster has in service, that IO needs, and that this client does not reach.
+    /// Active servers that this client needs for IO but cannot reach.
     SERVERS_UNREACHED: UpDownCounter = "pflex.sdc.server.unreached", "{server}", [];
 }
 

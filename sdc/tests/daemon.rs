@@ -1,4 +1,5 @@
-//! The whole SDC process against a fake MDM and fake SDSs: from its configuration to bytes read back over NBD.
+//! End-to-end tests of the SDC process against a fake MDM and fake SDSs, from its configuration to data read back over
+//! NBD.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "engine/fake_mdm.rs"]
@@ -28,7 +29,7 @@ async fn client(program: &str, arguments: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(printed) } else { Err(printed + &text(&output.stderr)) }
 }
 
-/// An SDC that has registered, and the MDM it has registered with.
+/// A registered SDC and its fake MDM.
 struct Started {
     mdm: fake_mdm::FakeMdm,
     dir: tempfile::TempDir,
@@ -48,12 +49,12 @@ impl Started {
         Self { mdm, dir, registered, shutdown, running }
     }
 
-    /// Where it serves.
+    /// Returns the SDC's NBD address.
     fn nbd(&self) -> String {
         self.registered.addresses.clone().unwrap().nbd
     }
 
-    /// It ends in good order; what is left of its directory.
+    /// Shuts the SDC down gracefully, and returns its data directory.
     async fn end(self) -> tempfile::TempDir {
         self.shutdown.cancel();
         tokio::time::timeout(Duration::from_secs(10), self.running).await.unwrap().unwrap().unwrap();
@@ -84,17 +85,17 @@ async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
     let management: Endpoint = addresses.management.parse().unwrap();
     let mut stats = pb::sdc_management_client::SdcManagementClient::new(management.channel());
     let mut held = tokio::net::TcpStream::connect(&addresses.nbd).await.unwrap();
-    // Greeted, so it is being served.
+    // Reading the greeting ensures that the server has accepted the connection.
     tokio::io::AsyncReadExt::read_exact(&mut held, &mut [0; 8]).await.unwrap();
     let stats = stats.stats(pb::SdcStatsRequest {}).await.unwrap().into_inner();
     drop(held);
     assert!(stats.connections >= 1, "the connection that is open");
     assert_eq!(stats.sdc_id, SDC);
-    // In no order.
+    // The rows are unordered.
     let row = stats.volumes.iter().find(|row| row.name == "demo").expect("it is mapped");
     assert!(row.written_bytes == 3 << 20 && row.errors == 0);
 
-    // A new volume appears, and one that is unmapped goes.
+    // A newly mapped volume appears as an export, and an unmapped one disappears.
     let mut map = cluster_map(&cluster);
     map.revision = 2;
     map.volumes = vec![volume(11, "fresh", POOL.0)];
@@ -131,7 +132,7 @@ async fn growth_is_seen_on_reconnect_and_an_unmapped_volume_ends_its_connections
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let mut after = open().await;
-    // The token is asked for before the new size is published.
+    // The SDC requests the token before it publishes the new size.
     while after.size == before.size && tokio::time::Instant::now() < ended {
         after = open().await;
     }
@@ -173,7 +174,7 @@ async fn an_unknown_snapshot_of_a_volume_is_err_unknown_with_its_reason_and_hagg
     }
     client.go("demo").await.unwrap();
     assert_eq!(client.write(0, b"the volume itself is served").await, 0);
-    // The old way to open an export has no error reply.
+    // EXPORT_NAME has no error reply, so the server can only close the connection.
     let mut old = nbd::Client::greet(stream().await, 3).await;
     old.send_option(nbd::OPT_EXPORT_NAME, b"demo@monday").await;
     assert!(tokio::io::AsyncReadExt::read_u8(&mut old.stream).await.is_err(), "closed");
@@ -190,14 +191,14 @@ async fn a_client_that_another_process_took_over_ends_by_itself() {
     let mut registered = mdm.registered.subscribe();
     let request = registered.wait_for(Option::is_some).await.unwrap().clone().unwrap();
     mdm.registered.send_replace(Some(pb::RegisterRequest { process_id: vec![7; 16], ..request }));
-    // Another epoch of the volume makes the client ask for a token.
+    // A new volume epoch makes the SDC request a token.
     let mut map = cluster_map(&cluster);
     map.revision = 2;
     map.volumes[0].epoch = 2;
     mdm.map.send_replace(map);
     let error = tokio::time::timeout(Duration::from_secs(20), running).await.unwrap().unwrap().unwrap_err();
     assert!(matches!(error, SdcError::Superseded { .. }), "{error}");
-    assert!(error.to_string().starts_with("SDC sdc1 runs elsewhere"), "{error}");
+    assert!(error.to_string().starts_with("another process has registered as client sdc1"), "{error}");
 }
 
 #[tokio::test]

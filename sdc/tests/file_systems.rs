@@ -1,9 +1,9 @@
-//! ext4 and xfs on a volume: the whole SDC process over fake SDSs, its export made a file by `nbdfuse` and a disk by a loop
-//! device. Made, filled, trimmed, unmounted, checked, and every byte compared after it was mounted again.
+//! ext4 and xfs on a volume. The SDC process runs over fake SDSs; `nbdfuse` and a loop device turn its export into a
+//! disk. Each file system is created, filled, trimmed, unmounted and checked, then remounted and compared byte by byte.
 //!
-//! The script runs in a mount and a process namespace of its own, which end with this process however it ends: no mount, no
-//! loop device and no `nbdfuse` can stay. Where the machine allows none of this (no root, no /dev/fuse) the test says so and
-//! is skipped; a missing program fails it where `CI` is set.
+//! The script runs in its own mount and PID namespaces, which end with this process, so no mount, loop device or
+//! `nbdfuse` is left behind. Without root or /dev/fuse the test prints why and is skipped; a missing program fails it
+//! if `CI` is set.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "engine/fake_mdm.rs"]
@@ -26,8 +26,8 @@ const SIZE: u64 = 320 << 20;
 const NAMESPACES: [&str; 10] =
     ["setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "--"];
 
-/// `$1` is the directory, `$2` the export, `$3` the kind. Data behind `mount -o loop` is let go by the kernel a moment after
-/// the unmounting, so taking `nbdfuse` away is tried until it works.
+/// `$1` is the directory, `$2` the export, `$3` the file system type. The kernel releases the file behind `mount -o
+/// loop` shortly after the unmount, so unmounting `nbdfuse` is retried until it succeeds.
 const SCRIPT: &str = r#"
 set -euo pipefail
 cd "$1"; mkdir nbd fs
@@ -57,7 +57,7 @@ for n in $(seq 100); do if umount nbd; then break; fi; sleep 0.1; done
 wait $fuse
 "#;
 
-/// Why it cannot be tried here, if so.
+/// Returns why the test cannot run on this host, if it cannot.
 async fn impossible() -> Option<String> {
     if !is_root() {
         return Some("mounting needs root".to_owned());

@@ -1,4 +1,5 @@
-//! The limits of a mapping in the whole SDC process: set and changed by the map, counted at the management port.
+//! The QoS limits of a mapping in the SDC process: set and changed through the map, and reported on the management
+//! port.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "engine/fake_mdm.rs"]
@@ -44,14 +45,14 @@ async fn limits_hold_are_counted_and_change_with_the_map_while_requests_wait() {
     };
 
     let began = Instant::now();
-    // All at once: a pause between two of them would let the next ones pass.
+    // Send all writes at once: a pause between them would let the next ones pass undelayed.
     let writes: Vec<u8> =
         (0..22).flat_map(|nth| client.request(nbd::WRITE, 0, nth * 4096, 4096, &[1; 4096]).1).collect();
     client.stream.write_all(&writes).await.unwrap();
     for _ in 0..22 {
         assert_eq!(client.answer().await.1.error, 0);
     }
-    // Three at once, then one each 50 ms.
+    // The burst admits three at once, then one passes every 50 ms.
     assert!(began.elapsed() > Duration::from_millis(850), "{:?}", began.elapsed());
     let seen = stats().await;
     assert_eq!((seen.iops_limit, seen.bandwidth_limit, seen.writes, seen.errors), (20, 0, 22, 0));
@@ -60,7 +61,7 @@ async fn limits_hold_are_counted_and_change_with_the_map_while_requests_wait() {
     assert_eq!(writes.buckets.iter().map(|bucket| bucket.count).sum::<u64>(), 22);
     assert!(writes.sum_us >= seen.throttled_us, "with the time they were held back");
 
-    // One a second for a thousand requests; lifted, they are done at once.
+    // Queue many requests at 1 IOPS; lifting the limit completes them at once.
     limit(2, 1);
     while stats().await.iops_limit != 1 {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -79,7 +80,7 @@ async fn limits_hold_are_counted_and_change_with_the_map_while_requests_wait() {
     let seen = stats().await;
     assert_eq!((seen.waiting, seen.iops_limit, seen.reads), (0, 0, 200));
 
-    // What is held back when the volume is unmapped ends with the mapping.
+    // Requests that are still throttled end when the volume is unmapped.
     limit(4, 1);
     while stats().await.iops_limit != 1 {
         tokio::time::sleep(Duration::from_millis(10)).await;

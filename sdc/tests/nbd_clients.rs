@@ -1,4 +1,5 @@
-//! The clients people use, against the NBD server over memory. A missing client fails its test: `make` installs all.
+//! Real NBD clients against the server with an in-memory backend. A missing client fails its test; `make` installs them
+//! all.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::Path;
@@ -19,7 +20,7 @@ fn exports() -> Arc<MemoryExports> {
     Arc::new(exports.with("frozen", ByteCount(1 << 20), true))
 }
 
-/// A server on a free port: its URI without the export's name, and what stops it when dropped.
+/// Starts a server on a free port. Returns its URI without an export name, and a guard that stops it.
 async fn start() -> (String, DropGuard) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("nbd://{}", listener.local_addr().unwrap());
@@ -37,7 +38,7 @@ async fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// A file with a pattern, a hole and another pattern.
+/// Creates a file with a pattern, a hole and another pattern.
 fn sample(path: &Path) {
     let mut data: Vec<u8> = (0..SIZE as usize).map(|i| (i / 7 % 253) as u8).collect();
     data[5 << 20..40 << 20].fill(0);

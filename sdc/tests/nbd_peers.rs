@@ -1,8 +1,9 @@
-//! One script against three servers: this one over memory, `qemu-nbd` over a file, and `nbdkit memory`.
+//! Differential test: runs one script against this server (in-memory backend), `qemu-nbd` (file) and `nbdkit memory`.
 //!
-//! Every answer is put into a few words. Where a peer's words differ from ours, the difference must be in [`DIFFERENCES`]
-//! with its reason, and each of these must still be there; docs/nbd.md has the same table. `scripts/nbd-peers.sh` prints
-//! all answers beside each other. A missing peer fails the test where `CI` is set, and is skipped aloud elsewhere.
+//! Each reply is summarised as a short text. Where a peer's summary differs from ours, [`DIFFERENCES`] must list it
+//! with a reason, and each listed difference must still occur; docs/nbd.md has the same table. `scripts/nbd-peers.sh`
+//! prints all replies side by side. A missing peer fails the test if `CI` is set, and is otherwise skipped with a
+//! notice.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "nbd/client.rs"]
@@ -24,13 +25,13 @@ use tokio_util::sync::CancellationToken;
 
 const SIZE: u64 = 64 << 20;
 
-/// (peer, step, what the peer says, why that is no fault of either).
+/// The known differences: (peer, step, the peer's reply, why both replies are valid).
 const DIFFERENCES: &[(&str, &str, &str, &str)] = &include!("nbd/differences.in");
 
 type Steps = BTreeMap<String, String>;
-/// Name, options that come first, the option and its data.
+/// Step name, preceding options, the option under test and its data.
 type Haggled<'a> = (&'a str, Vec<(u32, Vec<u8>)>, u32, Vec<u8>);
-/// Name, command, flags, offset, length, payload.
+/// Step name, command, flags, offset, length, payload.
 type Asked<'a> = (&'a str, u16, u16, u64, u64, &'a [u8]);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,7 +113,7 @@ async fn script(socket: &Path) -> Steps {
     steps
 }
 
-/// An option on a fresh connection, after others that are not looked at.
+/// Sends an option on a new connection, after the options `before`, whose replies are ignored.
 async fn option(socket: &Path, before: &[(u32, Vec<u8>)], kind: u32, data: &[u8]) -> String {
     let mut client = greeted(socket).await;
     for (kind, data) in before {
@@ -126,7 +127,7 @@ async fn option(socket: &Path, before: &[(u32, Vec<u8>)], kind: u32, data: &[u8]
     }
 }
 
-/// A reply in a word.
+/// Summarises a reply to an option.
 fn word((kind, data): &(u32, Vec<u8>)) -> String {
     let error = |kind: u32| match kind & 0xffff {
         1 => "UNSUP",
@@ -195,7 +196,7 @@ async fn options(socket: &Path, steps: &mut Steps) {
     }
 }
 
-/// What an answer says, in a few words.
+/// Summarises a reply to a request.
 fn told(answer: Option<(u64, Answer)>) -> String {
     let Some((_, answer)) = answer else { return "closed".to_owned() };
     let error = match answer.error {
@@ -226,7 +227,7 @@ async fn requests(socket: &Path, form: Form, steps: &mut Steps) {
     let mut client = Client::open(UnixStream::connect(socket).await.unwrap(), "demo", form).await;
     // Not every peer advertises a maximum.
     client.longest_chunk = 64 << 20;
-    // Both forms begin with the same device: all holes.
+    // Start each reply form from the same device state: all holes.
     ask(&mut client, TRIM, 0, 0, SIZE, &[]).await;
     let data = vec![7; 65536];
     let mib = 1_u64 << 20;

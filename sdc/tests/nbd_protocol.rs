@@ -1,4 +1,4 @@
-//! The NBD server over real sockets, spoken to byte by byte.
+//! Tests of the NBD server over real sockets, with hand-encoded messages.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ async fn start(limits: ServerLimits) -> Server {
     Server { address, shutdown, task }
 }
 
-/// A client that is just past EXPORT_NAME, with structured replies if wanted.
+/// Connects and completes the handshake with EXPORT_NAME, optionally negotiating structured replies.
 async fn connect(server: &Server, structured: bool) -> TcpStream {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.read_exact(&mut [0; 18]).await.unwrap();
@@ -190,7 +190,7 @@ async fn connections_above_the_limit_are_closed_at_once_and_a_free_place_is_take
     assert!(is_closed(&mut second).await);
     first.write_all(&request(command::DISC, 1, 0, 0)).await.unwrap();
     assert!(is_closed(&mut first).await);
-    // The place is free a moment after the first client sees its end.
+    // The server frees the slot shortly after the first client sees its connection close.
     loop {
         let mut third = TcpStream::connect(server.address).await.unwrap();
         if third.read_exact(&mut [0; 18]).await.is_ok() {

@@ -1,4 +1,4 @@
-//! TLS as clients speak it: `nbdinfo`, `nbdcopy` and `qemu-img` with certificates that are made here, against the NBD server.
+//! NBD over TLS with real clients (`nbdinfo`, `nbdcopy` and `qemu-img`) and generated certificates.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "nbd/authority.rs"]
@@ -49,7 +49,7 @@ async fn clients_with_a_certificate_are_served_and_others_are_not() {
     let authority = Authority::new();
     authority.sign(&server, "server");
     authority.sign(&client, "client");
-    // Trusts the server, and was signed by somebody else.
+    // This client trusts the server, but its certificate is from another CA.
     Authority::new().sign(&stranger, "client");
     std::fs::copy(client.join("ca-cert.pem"), stranger.join("ca-cert.pem")).unwrap();
     let (port, _server) = start(&server, Clients::Verified).await;
@@ -87,7 +87,7 @@ async fn clients_with_a_certificate_are_served_and_others_are_not() {
     plain.send_option(nbd::OPT_EXPORT_NAME, b"demo").await;
     assert!(plain.try_option(nbd::OPT_LIST, &[]).await.is_none(), "the session is ended");
 
-    // Others go on whatever a client sends in place of TLS.
+    // Garbage in place of a TLS handshake does not affect other clients.
     for garbage in [&b""[..], b"\x16\x03\x01", &[0x55; 4096]] {
         let mut client = nbd::Client::greet(TcpStream::connect(("127.0.0.1", port)).await.unwrap(), 3).await;
         assert_eq!(client.option(nbd::OPT_STARTTLS, &[]).await.last().unwrap().0, 1);

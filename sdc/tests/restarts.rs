@@ -1,4 +1,4 @@
-//! Orderly restarts of the whole SDC process under clients that reconnect: a pause for them, and never an error.
+//! Graceful restarts of the SDC process under load: reconnecting clients see a pause, never an error.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "nbd/authority.rs"]
@@ -24,19 +24,19 @@ use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Not only asked whether an MDM answers.
+/// Whether the request is a real registration, not just a probe for an MDM.
 fn has_registered(request: &Option<RegisterRequest>) -> bool {
     request.as_ref().is_some_and(|request| !request.introduce)
 }
 
-/// A run of the process.
+/// A running SDC.
 struct Running {
     shutdown: CancellationToken,
     task: JoinHandle<Result<(), SdcError>>,
 }
 
 impl Running {
-    /// Starts one, and says where it serves.
+    /// Starts an SDC, and returns it with its NBD endpoint.
     async fn start(config: SdcConfig, mdm: &FakeMdm) -> (Self, Endpoint) {
         mdm.registered.send_replace(None);
         let shutdown = CancellationToken::new();
@@ -54,7 +54,7 @@ impl Running {
 
 const WRITES_BETWEEN: u64 = 500;
 
-/// A client of qemu's writes while the process restarts so many times, each time in the middle of its requests.
+/// Writes with a qemu client while the SDC restarts `restarts` times, each time with requests in flight.
 async fn writes_go_on_through(restarts: u64, with_tls: bool) {
     let cluster = FakeCluster::start(2, 1).await;
     let (mdm, endpoint) = start_mdm(&cluster).await;
@@ -120,7 +120,7 @@ async fn qemu_writes_through_orderly_restarts_over_tls_without_an_error() {
     writes_go_on_through(3, true).await;
 }
 
-/// The map is followed until the last request is done: what runs may need the primary that takes over.
+/// The SDC watches the map until its last request completes, because that request may need a new primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_runs_at_the_end_is_finished_at_a_primary_that_takes_over_meanwhile() {
     let mut cluster = FakeCluster::start(2, 1).await;

@@ -70,7 +70,7 @@ impl Bench {
         let after = self.store.stats();
         print(name, start.elapsed(), &mut took);
         println!(
-            "      {} groups, {} checkpoints",
+            "      {} journal groups, {} checkpoints",
             after.groups - before.groups,
             after.checkpoints - before.checkpoints
         );
@@ -137,7 +137,7 @@ fn main() -> Result<()> {
         println!("close (full checkpoint): {} ms", start.elapsed().as_millis());
         let start = Instant::now();
         let (_, report) = Store::open_files(&files, meta, StoreConfig::new(CLUSTER, SdsId(1)))?;
-        println!("open: {} ms, {} groups replayed", start.elapsed().as_millis(), report.replayed_groups);
+        println!("open: {} ms, {} journal groups replayed", start.elapsed().as_millis(), report.replayed_groups);
         Ok(())
     })
 }

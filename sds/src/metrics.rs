@@ -18,59 +18,59 @@ use pflex_proto::ids::DeviceId;
 use crate::{daemon::Server, worker::DeviceCounters};
 
 pflex_common::instruments! {
-    /// What a storage server measures.
+    /// The metrics of a storage server.
     pub table TABLE of "SDS";
 
-    /// How long requests of clients took that were answered well, from their admission to the answer. Writes are answered
-    /// when every copy has them.
+    /// Latency of successful client requests, from admission to reply. A write completes when every replica has it.
     IO_DURATION: Durations = "pflex.sds.io.duration", "s", ["pflex.device.id", "pflex.operation"];
-    /// Bytes that clients read and wrote.
+    /// Bytes read and written by clients.
     IO_TRANSFERRED: Counter = "pflex.sds.io.transferred", "By", ["pflex.device.id", "pflex.operation"];
-    /// Requests of clients that were refused because of their token.
+    /// Client requests refused because of an invalid token.
     IO_REFUSED: Counter = "pflex.sds.io.refused", "{request}", ["pflex.device.id"];
-    /// How long operations of the disk took: `read`, `write`, `journal` (a durable write) and `sync`. What the page cache
-    /// answers at once is not counted.
+    /// Latency of disk operations: `read`, `write`, `journal` (a durable write) and `sync`. Reads served immediately
+    /// from the page cache are not counted.
     DISK_DURATION: Durations = "pflex.sds.disk.operation.duration", "s", ["pflex.device.id", "pflex.operation"];
 
-    /// Devices by state: `in_service`, `out_of_service` (it failed or hangs), or `refused` (it could not be opened).
+    /// Devices by state: `in_service`, `out_of_service` (down after an IO error, or hung), or `refused` (could not be
+    /// opened).
     DEVICES: UpDownCounter = "pflex.sds.device.count", "{device}", ["pflex.state"];
-    /// Space that a device has for data.
+    /// Data capacity of the device.
     DEVICE_LIMIT: UpDownCounter = "pflex.sds.device.limit", "By", ["pflex.device.id"];
-    /// Space of it that is taken.
+    /// Used data capacity of the device.
     DEVICE_USAGE: UpDownCounter = "pflex.sds.device.usage", "By", ["pflex.device.id"];
     /// Size of the journal.
     JOURNAL_LIMIT: UpDownCounter = "pflex.sds.journal.limit", "By", ["pflex.device.id"];
-    /// Bytes of the journal that a crash now would replay.
+    /// Journal bytes that would be replayed after a crash.
     JOURNAL_USAGE: UpDownCounter = "pflex.sds.journal.usage", "By", ["pflex.device.id"];
-    /// Changes that are queued for the journal and not durable yet.
+    /// Changes queued for the journal that are not durable yet.
     JOURNAL_PENDING: UpDownCounter = "pflex.sds.journal.pending", "{change}", ["pflex.device.id"];
-    /// Changes that wait for a checkpoint to free space in the journal. The device takes no requests while there are any.
+    /// Changes waiting for a checkpoint to free journal space. The device accepts no requests while there are any.
     JOURNAL_BLOCKED: UpDownCounter = "pflex.sds.journal.blocked", "{change}", ["pflex.device.id"];
-    /// Checkpoints, each of which carries a part of the journal to the data area.
+    /// Completed checkpoints. Each writes part of the journal back to the data area.
     CHECKPOINTS: Counter = "pflex.sds.checkpoint.completed", "{checkpoint}", ["pflex.device.id"];
-    /// Chunks and placement groups with changes that only the journal has.
+    /// Chunks and placement groups with journaled changes that are not checkpointed yet.
     CHECKPOINT_BACKLOG: UpDownCounter = "pflex.sds.checkpoint.backlog", "{row}", ["pflex.device.id"];
 
-    /// Placement groups with a copy on the device, by the role of that copy: `primary`, `backup`, or `joining` (it is being
-    /// filled).
+    /// Placement groups with a replica on the device, by role: `primary`, `backup` (secondary), or `joining`
+    /// (resyncing).
     GROUPS: UpDownCounter = "pflex.sds.group.count", "{group}", ["pflex.device.id", "pflex.role"];
-    /// Placement groups that nobody serves before the device is opened anew.
+    /// Placement groups that are unavailable until the device is reopened.
     GROUPS_STUCK: UpDownCounter = "pflex.sds.group.stuck", "{group}", ["pflex.device.id"];
 
-    /// Bytes that the device sent to copies that it fills.
+    /// Bytes that the device has sent to resyncing replicas.
     RESYNC_SENT: Counter = "pflex.sds.resync.sent", "By", ["pflex.device.id"];
-    /// Bytes that are still to be compared or sent to copies that the device fills.
+    /// Bytes that the device has yet to compare or send to resyncing replicas.
     RESYNC_LEFT: UpDownCounter = "pflex.sds.resync.left", "By", ["pflex.device.id"];
 
-    /// Chunks that the present pass of the scrub has still to look at.
+    /// Chunks left in the current scrub pass.
     SCRUB_LEFT: UpDownCounter = "pflex.sds.scrub.left", "{chunk}", ["pflex.device.id"];
-    /// What scrubs found: `unreadable` blocks of any copy, and copies that `differ` from the primary's.
+    /// Faults found by scrubs: `unreadable` blocks on any replica, and replicas that `differ` from the primary.
     SCRUB_FOUND: Counter = "pflex.sds.scrub.found", "{fault}", ["pflex.device.id", "pflex.fault"];
-    /// Blocks that could not be read and were put back from another copy.
+    /// Unreadable blocks that were repaired from another replica.
     BLOCKS_REPAIRED: Counter = "pflex.sds.block.repaired", "{block}", ["pflex.device.id"];
-    /// Blocks that could not be read and that no other copy had, each time that one was asked for.
+    /// Unreadable blocks that no other replica could supply, counted at each attempt.
     BLOCKS_UNREADABLE: Counter = "pflex.sds.block.unreadable", "{block}", ["pflex.device.id"];
-    /// Chunks with data that no copy can read, of groups that the device leads.
+    /// Chunks with data that no replica can read, in placement groups whose primary is on the device.
     CHUNKS_LOST: UpDownCounter = "pflex.sds.chunk.unreadable", "{chunk}", ["pflex.device.id"];
 }
 

@@ -1,5 +1,5 @@
-//! `pflex alert`: what is wrong, who looks after it, and what was wrong before. The console finds and keeps alerts; the MDMs
-//! know nothing of them.
+//! `pflex alert`: lists and acknowledges alerts, and configures their notification channels. The console raises and
+//! stores alerts; the MDMs are not involved.
 
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value as Json, json};
@@ -20,7 +20,7 @@ const LIST: &str = "list alerts";
 pub(super) struct Args {
     #[command(flatten)]
     pub(super) target: Target,
-    /// Where the console is: https://HOST, or http:// on this host [variable: PFLEX_CONSOLE, without --mdm and --context;
+    /// Console URL: https://HOST, or http:// on this host [variable: PFLEX_CONSOLE, without --mdm and --context;
     /// default: that of the context, or of `pflex up` on this host].
     #[arg(long, global = true, value_name = "URL")]
     pub(super) console: Option<String>,
@@ -30,52 +30,52 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// List what is wrong now, the newest first.
+    /// List open alerts, newest first.
     #[command(after_help = "Example:\n  pflex alert list")]
     List {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one, open or not.
+    /// Show an open or resolved alert.
     #[command(after_help = "Example:\n  pflex alert show 17")]
     Show {
         id: u64,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Say that you look after some: others see it. One that becomes critical is open again.
+    /// Acknowledge alerts, so that others see they are being handled. An alert reopens if it becomes critical.
     #[command(visible_alias = "ack", after_help = "Example:\n  pflex alert acknowledge 17")]
     Acknowledge {
         #[arg(required = true, value_name = "ID")]
         ids: Vec<u64>,
     },
-    /// List also what is over, the newest first.
+    /// List open and resolved alerts, newest first.
     #[command(after_help = "Example:\n  pflex alert history --limit 20")]
     History {
-        /// How many at most.
+        /// Maximum number of alerts to list.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Send a test to whoever is told of alerts, and say what was answered.
+    /// Send a test notification on each configured channel and print the result.
     #[command(after_help = "Example:\n  pflex alert test")]
     Test,
-    /// Post each alert to an address, as JSON, when it is raised and when it is resolved. For administrators.
+    /// Post each alert to a webhook when it is raised and when it is resolved. Requires the admin role.
     #[command(after_help = "Examples:\n  pflex alert webhook https://chat.example.org/hooks/storage\n  \
         pflex alert webhook --off")]
     Webhook {
-        /// Where to, from now on. A chat service's URL is a secret: `file:PATH` reads it from a file, `-` from stdin.
+        /// The webhook URL. A chat service's URL is a secret: `file:PATH` reads it from a file, `-` from stdin.
         #[arg(required_unless_present = "off", value_name = "URL")]
         url: Option<String>,
-        /// What the receiver expects [default: that of Slack, Google Chat or Discord for their URLs, else json].
+        /// Payload format [default: slack, google-chat or discord for URLs of those services, otherwise json].
         #[arg(long, conflicts_with = "off", value_parser = ["slack", "google-chat", "discord", "json"])]
         format: Option<String>,
-        /// Post them nowhere.
+        /// Disable the webhook.
         #[arg(long, conflicts_with = "url")]
         off: bool,
     },
-    /// Mail each alert when it is raised and when it is resolved. For administrators.
+    /// Send an e-mail when an alert is raised and when it is resolved. Requires the admin role.
     #[command(after_help = "Examples:\n  pflex alert email --server mail.example.org:587 --from pflex@example.org \
         --to alice@example.org,bob@example.org\n  \
         pflex alert email --server mail.example.org:465 --encryption tls --from pflex@example.org \
@@ -84,30 +84,30 @@ pub(super) enum Verb {
     Email(Mail),
 }
 
-/// By which server, from whom, to whom. With the same server as before, what is not given stays.
+/// SMTP settings. If the server is unchanged, omitted options keep their values.
 #[derive(clap::Args, Debug)]
 pub(super) struct Mail {
-    /// The mail server.
+    /// The SMTP server.
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "off")]
     server: Option<String>,
-    /// How the server is spoken to [default for a new server: starttls].
+    /// Encryption of the SMTP connection [default for a new server: starttls].
     #[arg(long, value_enum)]
     encryption: Option<Encryption>,
-    /// Whom the mails are from.
+    /// Sender address.
     #[arg(long, value_name = "ADDRESS", required_unless_present = "off")]
     from: Option<String>,
-    /// Who gets them.
+    /// Recipient addresses.
     #[arg(long, value_name = "ADDRESS,...", required_unless_present = "off")]
     to: Option<String>,
-    /// The name at the server, if it asks for one; '' for none. Its password is asked for; an empty one keeps that which is set.
+    /// SMTP user name; '' for no authentication. Prompts for the password; an empty password keeps the stored one.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     #[command(flatten)]
     password: PasswordArgs,
-    /// The name to greet the server with [default: the full name of the console's host, or else its address].
+    /// Host name to send in EHLO [default: the fully qualified name of the console's host, otherwise its address].
     #[arg(long, value_name = "NAME")]
     ehlo_name: Option<String>,
-    /// Mail none.
+    /// Disable e-mail notifications.
     #[arg(long, conflicts_with_all = ["server", "from", "to", "user", "ehlo_name"])]
     off: bool,
 }
@@ -123,7 +123,7 @@ enum Encryption {
 }
 
 impl Encryption {
-    /// As the console's API has it.
+    /// The value in the console's API.
     const fn word(self) -> &'static str {
         match self {
             Self::Starttls => "starttls",
@@ -134,7 +134,7 @@ impl Encryption {
 }
 
 impl Mail {
-    /// As the console's API takes it.
+    /// Builds the request body for the console's API, prompting for the password if a user is given.
     fn values(&self) -> Result<Json, Failure> {
         let password = match (&self.user, &self.server) {
             (Some(user), Some(server)) if !user.is_empty() => self.password.ask(&format!("{user} at {server}"))?,
@@ -171,18 +171,18 @@ pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Res
         }
         Verb::Acknowledge { ids } => {
             let known = alerts(&console).await?;
-            // All or none, as far as that can be known before.
+            // Check every id first, so that one bad id does not leave the others half acknowledged.
             for id in &ids {
                 if !is_open(&&one(&known, *id)?) {
                     return Err(Failure::new(
                         Exit::Conflict,
-                        format!("alert {id} is over; there is nothing to look after"),
+                        format!("cannot acknowledge alert {id}: it is already resolved"),
                     ));
                 }
             }
             for id in ids {
                 console.post(&format!("acknowledge alert {id}"), "alerts/acknowledge", &json!({"alert": id})).await?;
-                eprintln!("you look after alert {id}");
+                eprintln!("acknowledged alert {id}");
             }
             Ok(())
         }
@@ -192,7 +192,7 @@ pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Res
             let url = text_file::secret(&given)?;
             if url.is_empty() && !given.trim().is_empty() {
                 return Err(Failure::new(Exit::Usage, format!("set the webhook: `{given}` has no URL"))
-                    .remedy("to post alerts nowhere, give --off"));
+                    .remedy("to disable the webhook, use --off"));
             }
             let mut values = json!({"url": url});
             if let Some(format) = format {
@@ -204,7 +204,7 @@ pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Res
         Verb::Email(mail) => {
             let (what, mut values) = ("set e-mail", mail.values()?);
             let answer = match console.post(what, "alerts/email", &values).await {
-                // The console of release 0.3.0 has no default.
+                // The console of release 0.3.0 has no default for `encryption`.
                 Err(failure) if failure.to_string().contains("`encryption` is missing") => {
                     values["encryption"] = json!(Encryption::Starttls.word());
                     console.post(what, "alerts/email", &values).await
@@ -217,12 +217,12 @@ pub(super) async fn run(verb: Verb, console: Option<String>, tool: &Tool) -> Res
     }
 }
 
-/// What the console did, in its words.
+/// Prints the console's description of what it did.
 fn say(answer: &Json) {
     eprintln!("{}", answer["done"].as_str().unwrap_or_default());
 }
 
-/// Each way that is set; one that is not is no failure, and none at all is.
+/// Tests each configured notification channel. Fails if a test fails or no channel is configured.
 async fn test(console: &Console) -> Result<(), Failure> {
     let (mut is_told, mut failed) = (false, None);
     for (what, path) in [("test the webhook", "alerts/test"), ("test e-mail", "alerts/test-email")] {
@@ -232,22 +232,25 @@ async fn test(console: &Console) -> Result<(), Failure> {
                 say(&said);
             }
             Err(failure) if failure.exit() == Exit::Conflict => {}
-            // The other way is tried all the same.
+            // Still test the other channel.
             Err(failure) => failed = failed.or(Some(failure)),
         }
     }
     match failed {
         Some(failure) => Err(failure),
         None if is_told => Ok(()),
-        None => Err(Failure::new(Exit::Conflict, "nobody is told of alerts")
-            .remedy("`pflex alert webhook` and `pflex alert email` set who is")),
+        None => Err(Failure::new(Exit::Conflict, "no notification channel is configured")
+            .remedy("configure one with `pflex alert webhook` or `pflex alert email`")),
     }
 }
 
 async fn alerts(console: &Console) -> Result<Vec<Json>, Failure> {
     let answer = console.get(LIST, "alerts").await?;
     let Json::Array(alerts) = answer else {
-        return Err(Failure::new(Exit::Failed, format!("{LIST}: the console is of another version than this command")));
+        return Err(Failure::new(
+            Exit::Failed,
+            format!("{LIST}: unexpected reply; the console runs a different version than this command"),
+        ));
     };
     Ok(alerts)
 }
@@ -255,8 +258,8 @@ async fn alerts(console: &Console) -> Result<Vec<Json>, Failure> {
 fn one(alerts: &[Json], id: u64) -> Result<Json, Failure> {
     let found = alerts.iter().find(|alert| alert["id"] == id).cloned();
     found.ok_or_else(|| {
-        Failure::new(Exit::NotFound, format!("there is no alert {id}, or no longer"))
-            .remedy("`pflex alert history` shows them")
+        Failure::new(Exit::NotFound, format!("alert {id} does not exist"))
+            .remedy("list alerts with `pflex alert history`")
     })
 }
 

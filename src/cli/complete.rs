@@ -1,5 +1,5 @@
-//! Names for the shell's completion: commands and flags are known, objects are asked of the MDM while somebody waits for
-//! the Tab key. So any member will do, the wait is short, and whatever goes wrong just means no suggestions.
+//! Object names for shell completion, fetched from an MDM while the user waits. Any MDM may answer, the timeout is
+//! short, and any error just yields no suggestions.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::{
     trace::Trace,
 };
 
-/// For the whole answer: longer than a well cluster needs, shorter than a person waits.
+/// Overall timeout: enough for a healthy cluster, short enough for interactive use.
 const LIMIT: Duration = Duration::from_millis(500);
 const STALE: Freshness = Freshness::Stale;
 
-/// What names are wanted of.
+/// The kind of object whose names are completed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Of {
     Domains,
@@ -31,7 +31,7 @@ pub(super) enum Of {
 }
 
 impl Of {
-    /// For `#[arg(add = ...)]`.
+    /// The completion candidates, for use in `#[arg(add = ...)]`.
     pub(super) fn candidates(self) -> ArgValueCandidates {
         ArgValueCandidates::new(move || ask_for(self).into_iter().map(CompletionCandidate::new).collect::<Vec<_>>())
     }
@@ -83,7 +83,7 @@ async fn names(session: &Session, of: Of) -> Result<Vec<String>, Failure> {
     })
 }
 
-/// Which cluster the line so far names. It is not parsed: it is unfinished by nature.
+/// Extracts `--mdm` and `--context` by hand, because clap cannot parse an incomplete command line.
 fn target(words: impl Iterator<Item = String>) -> Target {
     let words: Vec<String> = words.collect();
     let value = |flag: &str| {

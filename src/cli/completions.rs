@@ -1,5 +1,5 @@
-//! `pflex completions SHELL`: the script by which a shell asks this program what may come next: commands, flags, fixed
-//! values, and the names of objects (see [`super::complete`]).
+//! `pflex completions SHELL`: prints the script with which a shell calls this program to complete commands, flags,
+//! values and object names (see [`super::complete`]).
 
 use clap::ValueEnum;
 use clap_complete::env::Shells;
@@ -9,7 +9,7 @@ use crate::{
     output,
 };
 
-/// The variable by which a shell says that it wants completions.
+/// The environment variable that a shell sets to request completions.
 pub(super) const VARIABLE: &str = "COMPLETE";
 
 #[derive(clap::Args, Debug)]
@@ -39,6 +39,6 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     let mut script = Vec::new();
     completer
         .write_registration(VARIABLE, "pflex", "pflex", "pflex", &mut script)
-        .map_err(|error| Failure::io("make the script", error))?;
+        .map_err(|error| Failure::io("generate the completion script", error))?;
     output::write_out(&String::from_utf8_lossy(&script))
 }

@@ -1,4 +1,4 @@
-//! `pflex config check`: what is wrong with configuration files, one line for each problem, as compilers print them.
+//! `pflex config check`: validates configuration files and prints one compiler-style line per problem.
 
 use std::path::PathBuf;
 
@@ -14,17 +14,16 @@ use crate::{
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Find the mistakes in a daemon's configuration, without starting it.
-    #[command(
-        after_help = "An error is what the daemon would refuse; the exit status is then 2. A warning is what looks wrong \
-        on this host,\nsuch as a disk that is not there. Variables and --set flags of the daemon are not considered.\n\n\
-        Example:\n  pflex config check /etc/pflex/sds.toml"
-    )]
+    /// Validate a daemon's configuration without starting the daemon.
+    #[command(after_help = "An error is something the daemon would reject; the exit status is then 2. A warning is\n\
+                      something that looks wrong on this host, such as a missing disk. The daemon's environment\n\
+                      variables and --set flags are not considered.\n\n\
+                      Example:\n  pflex config check /etc/pflex/sds.toml")]
     Check {
-        /// The configurations.
+        /// The configuration files.
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// The daemon that they are for [default: by each file's name, or its keys].
+        /// The daemon that they configure [default: inferred from each file's name or keys].
         #[arg(long, value_enum)]
         role: Option<Role>,
         /// Treat warnings as errors.

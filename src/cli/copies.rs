@@ -1,4 +1,4 @@
-//! `pflex pool set-copies`: a pool keeps more or fewer copies, while IO goes on.
+//! `pflex pool set-copies`: changes a pool's replica count online.
 
 use std::time::{Duration, Instant};
 
@@ -11,22 +11,21 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// Between two looks.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
-    /// Each is on another server or fault set.
+    /// The number of copies. Each is stored on a different server or fault set.
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     copies: u32,
-    /// Return when all copies are in sync.
+    /// Wait until all replicas are in sync.
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
 
-/// Fewer copies are asked about like a deletion.
+/// Reducing the count needs confirmation, like a deletion.
 pub(super) async fn run(tool: &Tool, session: &Session, name: &str, args: Args) -> Result<(), Failure> {
     let (Args { copies, wait, confirm }, started) = (args, Instant::now());
     let what = format!("set the copies of pool {name}");
@@ -39,12 +38,15 @@ pub(super) async fn run(tool: &Tool, session: &Session, name: &str, args: Args) 
         return Ok(());
     }
     if copies > before {
-        eprintln!("the new copies are being filled; `pflex rebuild list` shows how far that is");
+        eprintln!("the new replicas are resyncing; follow the progress with `pflex rebuild list`");
     }
     while wait && look(session, &what, name).await.map(|row| row.pgs_degraded + row.pgs_unavailable)? > 0 {
         if tool.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
-            return Err(Failure::new(Exit::TimedOut, format!("{what}: they are set, but not all are in sync yet"))
-                .remedy("`pflex rebuild list` shows what they wait for"));
+            return Err(Failure::new(
+                Exit::TimedOut,
+                format!("{what}: the count is changed, but not all replicas are in sync yet"),
+            )
+            .remedy("follow the progress with `pflex rebuild list`"));
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -1,4 +1,4 @@
-//! `pflex device`: the disks of the storage servers, as they registered them.
+//! `pflex device`: manages the disks that storage servers have registered.
 
 use clap::Subcommand;
 use pflex_proto::{
@@ -37,69 +37,70 @@ pub(super) enum Verb {
     /// List the devices.
     #[command(after_help = "Example:\n  pflex device list --sds sds1")]
     List {
-        /// Only those of this server.
+        /// Only devices of this server.
         #[arg(long, value_name = "NAME", add = Of::Servers.candidates())]
         sds: Option<String>,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show what devices do now: requests, bytes, latency, fill. Asked of the storage servers themselves.
+    /// Show live IOPS, throughput, latency and usage of devices, as reported by their servers.
     #[command(
-        after_help = "Rates are of the last ten seconds; latencies since the server started, in microseconds.\n\n\
-        Example:\n  pflex device stats --sds sds1 -o wide --watch"
+        after_help = "Rates cover the last ten seconds. Latencies are in microseconds, since the server started.\n\n\
+                      Example:\n  pflex device stats --sds sds1 -o wide --watch"
     )]
     Stats {
-        /// Only those of this server.
+        /// Only devices of this server.
         #[arg(long, value_name = "NAME", add = Of::Servers.candidates())]
         sds: Option<String>,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Give a device that holds no copies to a pool. Devices come with their server, which registers what its
-    /// configuration lists.
+    /// Add an empty device to a pool. A server registers the devices listed in its configuration.
     #[command(after_help = "Example:\n  pflex device add 3 --pool fast")]
     Add {
-        /// As `device list` shows it.
+        /// The device id, as shown by `device list`.
         id: u32,
         /// The pool; it must be in the protection domain of the server.
         #[arg(long, add = Of::Pools.candidates())]
         pool: String,
-        /// Succeed if it is in that pool already.
+        /// Succeed if the device is already in that pool.
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Move all copies of a device to others, so that it can be taken out for good.
-    #[command(after_help = "Refused when the other devices of its pool cannot take its copies.\n\n\
+    /// Move all replicas off a device so that it can be removed.
+    #[command(after_help = "Refused if the other devices of its pool cannot hold its replicas.\n\n\
         Example:\n  pflex device drain 3 --wait\n  pflex device remove 3 --yes")]
     Drain {
-        /// As `device list` shows it.
+        /// The device id, as shown by `device list`.
         id: u32,
         #[command(flatten)]
         how: drain::Args,
     },
-    /// Give up what a refused device holds, so that it begins anew as an empty one.
+    /// Discard the data on a device that its server refuses, and reinitialize it as empty.
     #[command(
-        after_help = "A server refuses a device that lacks what was acknowledged: its data directory is not the one that the device\n\
-        was used with, or its files are older than the last ones that were in service. It serves again by itself when the\n\
-        right ones are back, and begins anew by itself when every group with a copy on it is served by another one. This\n\
-        is for when neither will happen: what only this device has is lost. Groups without another copy that is in sync\n\
-        stay unavailable until one is promoted (`pflex pg force-promote`).\n\n\
-        With --as-it-is the older files go on instead, and only what was acknowledged after them is lost.\n\n\
-        Example:\n  pflex device reset 3 --dry-run\n  pflex device reset 3 --yes"
+        after_help = "A server refuses a device that lacks acknowledged writes: the data directory is not the one\n\
+                      the device was used with, or the device's files are older than those last in service. The\n\
+                      device returns to service automatically when the right files are back, and is reinitialized\n\
+                      automatically once every placement group (PG) on it is served by another replica. Use this\n\
+                      command when neither will happen: data held only by this device is lost. PGs without another\n\
+                      in-sync replica stay unavailable until one is promoted (`pflex pg force-promote`).\n\n\
+                      With --as-it-is the device serves its older files instead, and only writes acknowledged\n\
+                      after them are lost.\n\n\
+                      Example:\n  pflex device reset 3 --dry-run\n  pflex device reset 3 --yes"
     )]
     Reset {
-        /// As `device list` shows it.
+        /// The device id, as shown by `device list`.
         id: u32,
-        /// Go on with its older files instead of emptying it.
+        /// Keep serving its older files instead of erasing it.
         #[arg(long)]
         as_it_is: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Forget a device that holds no copies. It must be formatted before a server can use it again.
+    /// Remove a device that holds no replicas. It must be formatted before a server can use it again.
     #[command(after_help = "Example:\n  pflex device remove 3 --yes")]
     Remove {
-        /// As `device list` shows it.
+        /// The device id, as shown by `device list`.
         id: u32,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -134,36 +135,35 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
     }
 }
 
-/// Says first what would be lost.
+/// Resets a refused device, after showing what would be lost and asking for confirmation.
 async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("reset device {id}");
     let look = ResetDeviceRequest { request: None, device_id: id, dry_run: true, as_it_is };
     let costs = change!(session, &what, RecoveryClient.reset_device(look))?;
-    eprintln!("sds {} refuses {}: {}", costs.sds, costs.path, costs.refused);
+    eprintln!("server {} refuses {}: {}", costs.sds, costs.path, costs.refused);
     let lost = match costs.needed.len() {
-        0 => "nobody needs it: every group with a copy there is served by another one".to_owned(),
+        0 => "no data is lost: every placement group on it is served by another replica".to_owned(),
         groups => format!(
-            "{groups} placement groups are served by no other copy, and volumes {} have data in them",
+            "{groups} placement groups have no other serving replica, and volumes {} have data in them",
             costs.volumes.join(", ")
         ),
     };
     let action = match as_it_is {
-        true => format!(
-            "go on with the older files of device {id} of sds {}: what came after them is lost ({lost})",
-            costs.sds
-        ),
-        false => format!("give up what device {id} of sds {} holds for good ({lost})", costs.sds),
+        true => {
+            format!("serve the older files of device {id} on server {} and lose all later writes ({lost})", costs.sds)
+        }
+        false => format!("permanently erase device {id} on server {} ({lost})", costs.sds),
     };
     let request = ResetDeviceRequest { request: None, device_id: id, dry_run: false, as_it_is };
     let reset = async |session: &Session| change!(session, &what, RecoveryClient.reset_device(request));
     if confirmed(session, confirm, &action, &id.to_string(), reset).await?.is_some() {
-        let becomes = if as_it_is { "serves as it is" } else { "begins anew as an empty one" };
-        eprintln!("device {id} {becomes} as soon as sds {} asks, within seconds if it runs", costs.sds);
+        let becomes = if as_it_is { "serves its older files" } else { "is reinitialized as empty" };
+        eprintln!("device {id} {becomes} once server {} applies the reset, within seconds if it is running", costs.sds);
     }
     Ok(())
 }
 
-/// The device as the cluster has it now.
+/// Fetches the device's current record.
 async fn find(session: &Session, id: u32) -> Result<Record, Failure> {
     let fresh = Freshness::Linearizable;
     let pools = Names::pools(session, fresh).await?;
@@ -175,7 +175,7 @@ async fn find(session: &Session, id: u32) -> Result<Record, Failure> {
     let found = rows.find(|(device, _)| device.id == id).map(|(device, server)| record(device, server, &pools));
     found.ok_or_else(|| {
         Failure::new(Exit::NotFound, format!("device {id} does not exist"))
-            .remedy("`pflex device list` shows those that do")
+            .remedy("list devices with `pflex device list`")
     })
 }
 

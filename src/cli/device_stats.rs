@@ -1,4 +1,4 @@
-//! `pflex device stats`: what the storage servers themselves say of their devices, at their management ports.
+//! `pflex device stats`: live device statistics, fetched from each server's management port.
 
 use pflex_proto::pb::{DeviceStats, Latency, SdsRow, admin_client::AdminClient};
 
@@ -28,10 +28,10 @@ pub(super) async fn show(tool: &Tool, session: &Session, sds: Option<String>, vi
 
 async fn of_server(row: &SdsRow) -> Vec<Record> {
     let Some(sds) = &row.sds else { return Vec::new() };
-    let who = format!("sds {}", sds.name);
+    let who = format!("server {}", sds.name);
     let Some(stats) = probe::for_table(&who, sds.addresses.as_ref(), probe::server).await else { return Vec::new() };
     for device in &stats.refused {
-        eprintln!("{who}: {} is refused, and left as it is: {}", device.path, device.why);
+        eprintln!("{who}: {} is refused and left unchanged: {}", device.path, device.why);
     }
     stats.devices.iter().map(|device| record(&sds.name, device)).collect()
 }
@@ -60,15 +60,15 @@ fn record(sds: &str, device: &DeviceStats) -> Record {
         .wide("disk_read_p99_us", "DISK READ P99 US", p("disk.read", 0.99))
         .wide("disk_journal_p99_us", "JOURNAL P99 US", p("disk.journal", 0.99))
         .wide("disk_sync_p99_us", "SYNC P99 US", p("disk.sync", 0.99))
-        .wide("resync_rate", "FILLING", per_second(rates.resync_bytes_per_second))
+        .wide("resync_rate", "RESYNC", per_second(rates.resync_bytes_per_second))
         .hidden("resync_bytes_per_second", rates.resync_bytes_per_second.round() as u64)
         .column("used_bytes", "USED", Value::Bytes(device.used_bytes))
         .column("capacity_bytes", "CAPACITY", Value::Bytes(device.capacity_bytes))
         .wide("journal_percent", "JOURNAL %", fill)
-        .column("why", "TROUBLE", &device.why)
+        .column("why", "PROBLEM", &device.why)
 }
 
-/// In microseconds, since the process started.
+/// The latency quantile `part` of operation `of`, in microseconds, since the process started.
 pub(super) fn quantile(latencies: &[Latency], of: &str, part: f64) -> Option<u64> {
     let found = latencies.iter().find(|latency| latency.of == of)?;
     let buckets = found.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();

@@ -1,4 +1,4 @@
-//! `pflex domain`: protection domains, the walls that no copy of data crosses.
+//! `pflex domain`: manages protection domains. All replicas of a pool stay within one domain.
 
 use clap::Subcommand;
 use pflex_proto::pb::{CreateDomainRequest, DeleteRequest, Domain, ListRequest, RenameKind, admin_client::AdminClient};
@@ -28,11 +28,11 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Make a protection domain.
+    /// Create a protection domain.
     #[command(after_help = "Example:\n  pflex domain create row-a")]
     Create {
         name: String,
-        /// Succeed if it exists already.
+        /// Succeed if the domain already exists.
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -42,7 +42,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a protection domain.
     #[command(after_help = "Example:\n  pflex domain show default")]
     Show {
         #[arg(add = Of::Domains.candidates())]
@@ -50,14 +50,14 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Give one another name.
+    /// Rename a protection domain.
     #[command(after_help = "Example:\n  pflex domain rename row-a row-b")]
     Rename {
         #[arg(add = Of::Domains.candidates())]
         name: String,
         new_name: String,
     },
-    /// Remove an empty one.
+    /// Delete an empty protection domain.
     #[command(after_help = "Example:\n  pflex domain delete row-a --yes")]
     Delete {
         #[arg(add = Of::Domains.candidates())]

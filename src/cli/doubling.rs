@@ -1,4 +1,4 @@
-//! `pflex pool set-pgs`: the placement groups of a pool double, as often as it takes, while IO goes on.
+//! `pflex pool set-pgs`: splits a pool's placement groups online, doubling their count until it reaches the target.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +14,13 @@ use crate::{
     units::format_duration,
 };
 
-/// As many as the MDM gives a pool. It refuses more itself, but only after the steps up to there.
+/// The MDM's limit. Checked here too, because the MDM would reject a larger target only after the splits up to it.
 const MOST: u32 = 4_096;
-/// Between two steps: servers put a map into force within seconds.
+/// Default timeout for the servers to apply one split; they normally need seconds.
 const LONG: Duration = Duration::from_secs(600);
-/// Between two looks.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// A number of groups on the command line.
+/// Parses a PG count: a power of two up to [`MOST`].
 pub(super) fn count(text: &str) -> Result<u32, String> {
     match super::pool::power_of_two(text)? {
         count if count <= MOST => Ok(count),
@@ -29,10 +28,11 @@ pub(super) fn count(text: &str) -> Result<u32, String> {
     }
 }
 
-/// Each step is one change, which is over at once: no group loses its primary by it. The next one waits until every server
-/// in service that has devices of the pool has said that it has put the last one into force, so that no server has more than
-/// one to follow. That is not yet that its chunks are sorted again on disk: it serves meanwhile, and follows several steps as
-/// well as one. If this command ends in between nothing is worse than before, and given again it goes on.
+/// Doubles the PG count one step at a time. Each step is one atomic map change in which no PG loses its primary.
+///
+/// The next step waits until every in-service device of the pool has applied the new map, so no server is more than one
+/// split behind. It does not wait for the on-disk split, during which servers keep serving and can absorb further
+/// steps. The command is safe to interrupt, and resumes when run again.
 pub(super) async fn run(tool: &Tool, session: &Session, name: &str, asked: u32) -> Result<(), Failure> {
     let what = format!("set the placement groups of pool {name}");
     let limit = tool.options.timeout.unwrap_or(LONG);
@@ -54,9 +54,11 @@ pub(super) async fn run(tool: &Tool, session: &Session, name: &str, asked: u32) 
             }
             if Instant::now() >= deadline {
                 let waited = format_duration(limit);
-                let why = format!("{what}: it has {now}, and after {waited} {left} devices have not followed that");
+                let why =
+                    format!("{what}: timed out after {waited}: {left} devices have not applied the split to {now} PGs");
                 return Err(Failure::new(Exit::TimedOut, why).remedy(format!(
-                    "`pflex sds list` and `pflex why pool {name}` say which servers are behind; then give the same command again"
+                    "find the lagging servers with `pflex sds list` and `pflex why pool {name}`, then run the \
+                         command again"
                 )));
             }
             tokio::time::sleep(PAUSE).await;
@@ -64,7 +66,7 @@ pub(super) async fn run(tool: &Tool, session: &Session, name: &str, asked: u32) 
     }
 }
 
-/// What to ask for next. A number that cannot be reached is left to the MDM, which says what can.
+/// The PG count to request next. An unreachable target is passed on, so that the MDM's error names the valid ones.
 fn step(now: u32, asked: u32) -> u32 {
     if asked > now { now.saturating_mul(2) } else { asked }
 }
@@ -85,8 +87,8 @@ mod tests {
             steps.push(step(steps[steps.len() - 1], 512));
         }
         assert_eq!(steps, [64, 128, 256, 512]);
-        assert_eq!(step(64, 64), 64, "said again, it is said to the MDM again");
-        assert_eq!(step(64, 32), 32, "the MDM says what may be given instead");
+        assert_eq!(step(64, 64), 64, "a repeated request still goes to the MDM");
+        assert_eq!(step(64, 32), 32, "the MDM rejects it and names the valid counts");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `pflex sds drain` and `pflex device drain`: a server, or one of its devices, is to be taken out for good. The MDM proves
-//! that the others can take its copies, and moves them there; no group ever has fewer than before.
+//! `pflex sds drain` and `pflex device drain`: empties a server or device before its removal. The MDM checks that the
+//! remaining devices can hold the replicas and moves them without ever reducing redundancy.
 
 use std::time::{Duration, Instant};
 
@@ -12,22 +12,21 @@ use crate::{
     units::format_duration,
 };
 
-/// With `--wait`: moving all copies of a server takes long.
+/// Default timeout of `--wait`: moving all replicas off a server takes hours.
 pub(super) const LONG: Duration = Duration::from_secs(24 * 3_600);
-/// Between two looks.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
-    /// Wait until it is empty [default limit: 24h].
+    /// Wait until all replicas have moved [default limit: 24h].
     #[arg(long, conflicts_with = "cancel")]
     wait: bool,
-    /// Let it stay after all: copies that have not moved stay there.
+    /// Cancel the drain. Replicas that have not moved yet stay in place.
     #[arg(long)]
     cancel: bool,
 }
 
-/// What is drained.
+/// The server or device to drain.
 #[derive(Debug)]
 pub(super) enum Object {
     Sds(String),
@@ -37,12 +36,12 @@ pub(super) enum Object {
 impl Object {
     fn label(&self) -> String {
         match self {
-            Self::Sds(name) => format!("SDS {name}"),
+            Self::Sds(name) => format!("server {name}"),
             Self::Device(id) => format!("device {id}"),
         }
     }
 
-    /// How it is named in a request.
+    /// The `sds` and `device_id` fields of a request.
     fn names(&self) -> (String, u32) {
         match self {
             Self::Sds(name) => (name.clone(), 0),
@@ -50,7 +49,7 @@ impl Object {
         }
     }
 
-    /// What takes it away once it is empty.
+    /// The command that removes the target once it is empty.
     fn remove(&self) -> String {
         match self {
             Self::Sds(name) => format!("`pflex sds remove {name}`"),
@@ -65,7 +64,7 @@ pub(super) async fn run(tool: &Tool, session: &Session, object: &Object, args: &
     let request = DrainRequest { request: None, sds, device_id, cancel: args.cancel };
     let mut reply = change!(session, &what, TopologyClient.drain(request))?;
     if args.cancel {
-        eprintln!("{label} is not drained any more; {} copies are on it", reply.copies_left);
+        eprintln!("cancelled the drain of {label}; it holds {} replicas", reply.copies_left);
         return Ok(());
     }
     let limit = tool.options.timeout.unwrap_or(LONG);
@@ -74,9 +73,9 @@ pub(super) async fn run(tool: &Tool, session: &Session, object: &Object, args: &
     while args.wait && reply.copies_left > 0 {
         let missing = progress(&reply);
         if Instant::now() >= deadline {
-            let why = format!("{what}: after {} {missing}", format_duration(limit));
+            let why = format!("{what}: timed out after {}: {missing}", format_duration(limit));
             return Err(
-                Failure::new(Exit::TimedOut, why).remedy("it goes on; `pflex rebuild list` shows how far it is")
+                Failure::new(Exit::TimedOut, why).remedy("the drain continues; follow it with `pflex rebuild list`")
             );
         }
         if missing != told {
@@ -89,18 +88,19 @@ pub(super) async fn run(tool: &Tool, session: &Session, object: &Object, args: &
         reply =
             ask!(session, &what, fresh, TopologyClient.show_drain(ShowDrainRequest { stale: false, sds, device_id }))?;
         if !reply.draining {
-            return Err(Failure::new(Exit::Conflict, format!("{what}: somebody has cancelled it")));
+            return Err(Failure::new(Exit::Conflict, format!("{what}: the drain was cancelled")));
         }
     }
     match reply.copies_left {
-        0 => eprintln!("{label} is empty; {} takes it away", object.remove()),
-        _ => eprintln!("{label} is being drained: {}; `pflex rebuild list` shows how far it is", progress(&reply)),
+        0 => eprintln!("{label} is empty; remove it with {}", object.remove()),
+        _ => eprintln!("{label} is draining: {}; follow the progress with `pflex rebuild list`", progress(&reply)),
     }
     Ok(())
 }
 
 pub(super) fn progress(reply: &DrainReply) -> String {
-    let copies = if reply.copies_left == 1 { "1 copy".to_owned() } else { format!("{} copies", reply.copies_left) };
+    let copies =
+        if reply.copies_left == 1 { "1 replica".to_owned() } else { format!("{} replicas", reply.copies_left) };
     match reply.waits_for.as_slice() {
         [] => format!("{copies} left"),
         waits => format!("{copies} left ({})", waits.join("; ")),
@@ -114,9 +114,9 @@ mod tests {
     #[test]
     fn progress_says_how_much_and_what_for_it_waits() {
         let reply = DrainReply { draining: true, copies_left: 1, waits_for: Vec::new() };
-        assert_eq!(progress(&reply), "1 copy left");
-        let waits_for = vec!["2 copies stay: nobody serves their groups".to_owned()];
+        assert_eq!(progress(&reply), "1 replica left");
+        let waits_for = vec!["2 replicas cannot move: their PGs are unavailable".to_owned()];
         let reply = DrainReply { copies_left: 5, waits_for, ..reply };
-        assert_eq!(progress(&reply), "5 copies left (2 copies stay: nobody serves their groups)");
+        assert_eq!(progress(&reply), "5 replicas left (2 replicas cannot move: their PGs are unavailable)");
     }
 }

@@ -1,4 +1,4 @@
-//! `pflex event`: what happened to the cluster, who did it, and when. The audit: each change of the log is one event.
+//! `pflex event`: the cluster's audit log. Each committed change is one event, with its time and author.
 
 use clap::{Subcommand, ValueEnum};
 use pflex_common::{clock::wall_ms, input::Since};
@@ -23,29 +23,30 @@ pub(super) struct Args {
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Severity {
-    /// Everything.
+    /// All events.
     Info,
-    /// What is lost, and worse.
+    /// Warnings, such as a server going down, and critical events.
     Warning,
-    /// What keeps data out of reach.
+    /// Only events that make data unavailable.
     Critical,
 }
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// List the newest events, the oldest of them first.
+    /// List the most recent events, oldest first.
     #[command(after_help = "Example:\n  pflex event list --since 1h --severity warning")]
     List {
-        /// Only those of the last 10min or 1d12h, or since a date in UTC, like 2026-03-01 or 2026-03-01T14:30.
+        /// Only events since this time: a duration like 10min or 1d12h, or a UTC date like 2026-03-01 or
+        /// 2026-03-01T14:30.
         #[arg(long, value_parser = parse_since, value_name = "TIME")]
         since: Option<Since>,
-        /// Only those of this object, like `sds sds1`.
+        /// Only events of this object, like `sds sds1`.
         #[arg(long, value_name = "OBJECT")]
         object: Option<String>,
-        /// Only those that matter as much.
+        /// Minimum severity.
         #[arg(long, value_enum, default_value_t = Severity::Info)]
         severity: Severity,
-        /// How many at most.
+        /// Maximum number of events to list.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=4096))]
         limit: u32,
         #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `pflex fault-set`: servers that fail together, such as those of one rack. No two copies of data are in one.
+//! `pflex fault-set`: manages sets of servers that fail together, such as a rack. A fault set never holds two replicas
+//! of the same data.
 
 use clap::Subcommand;
 use pflex_proto::pb::{
@@ -30,14 +31,14 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Make a fault set; `sds add --fault-set` puts servers into it.
+    /// Create a fault set. Add servers to it with `sds add --fault-set`.
     #[command(after_help = "Example:\n  pflex fault-set create rack1 --domain default")]
     Create {
         name: String,
-        /// The protection domain it is in [default: the only one].
+        /// Its protection domain [default: the only domain].
         #[arg(long, add = Of::Domains.candidates())]
         domain: Option<String>,
-        /// Succeed if it exists already.
+        /// Succeed if the fault set already exists.
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -47,7 +48,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a fault set.
     #[command(after_help = "Example:\n  pflex fault-set show rack1")]
     Show {
         #[arg(add = Of::FaultSets.candidates())]
@@ -55,14 +56,14 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Give one another name.
+    /// Rename a fault set.
     #[command(after_help = "Example:\n  pflex fault-set rename rack1 rack-a")]
     Rename {
         #[arg(add = Of::FaultSets.candidates())]
         name: String,
         new_name: String,
     },
-    /// Remove one without servers.
+    /// Delete a fault set that has no servers.
     #[command(after_help = "Example:\n  pflex fault-set delete rack1 --yes")]
     Delete {
         #[arg(add = Of::FaultSets.candidates())]

@@ -1,4 +1,4 @@
-//! `pflex health`: how each component is and was.
+//! `pflex health`: the current status of each component, and its history.
 
 use clap::Subcommand;
 use pflex_proto::pb::{
@@ -6,7 +6,6 @@ use pflex_proto::pb::{
     vitals_client::VitalsClient,
 };
 
-pub(super) use super::vitals::kind;
 use super::{Target, Tool, view::ViewArgs, vitals};
 use crate::{
     client::ask,
@@ -30,13 +29,13 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Clone, Debug)]
 enum Verb {
-    /// The samples of the last while: sums over the cluster, or how one component reported.
+    /// Show recent health samples: cluster totals, or the heartbeats of one component.
     #[command(after_help = "Examples:\n  pflex health history\n  pflex health history sdc sdc1")]
     History {
-        /// A noun and a name, like `sds sds1`.
+        /// A component's kind and name, like `sds sds1`.
         #[arg(num_args = 2, value_names = ["KIND", "NAME"])]
         component: Option<Vec<String>>,
-        /// How many samples at most; there is one a minute.
+        /// Maximum number of samples; one is taken per minute.
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=1440))]
         limit: u32,
         #[command(flatten)]
@@ -82,8 +81,8 @@ fn component_of(words: &[String]) -> Result<(ComponentKind, String), Failure> {
         "sdc" => ComponentKind::Sdc,
         "mgmt" => ComponentKind::Mgmt,
         other => {
-            let what = format!("{other} is no kind of component");
-            return Err(Failure::new(Exit::Usage, what).remedy("say mdm, sds, sdc or mgmt, and a name"));
+            let what = format!("unknown component kind `{other}`");
+            return Err(Failure::new(Exit::Usage, what).remedy("give mdm, sds, sdc or mgmt, followed by a name"));
         }
     };
     Ok((kind, name.clone()))
@@ -98,12 +97,12 @@ fn record(component: &Component, now_log_ms: u64) -> Record {
     let counts = component.oscillation.unwrap_or_default();
     Record::new(&component.name)
         .column("name", "NAME", &component.name)
-        .column("kind", "KIND", kind(component))
+        .column("kind", "KIND", vitals::kind(component))
         .wide("id", "ID", component.id)
-        .column("status", "STATUS", &component.status)
+        .column("status", "STATUS", Value::state(&component.status))
         .column("for", "FOR", since)
-        .column("heard", "HEARD", vitals::heard(component))
-        .column("losses", "LOSSES 1M/1H/1D", vitals::oscillation(component))
+        .column("heard", "LAST SEEN", vitals::heard(component))
+        .column("losses", "FAILURES 1M/1H/1D", vitals::oscillation(component))
         .column("address", "ADDRESS", management)
         .column("version", "VERSION", &component.version)
         .wide("host", "HOST", component.host.clone().unwrap_or_default().host_name)

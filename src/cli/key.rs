@@ -1,4 +1,4 @@
-//! `pflex key`: keys by which programs are known to the cluster.
+//! `pflex key`: manages the API keys with which programs authenticate.
 
 use std::time::Duration;
 
@@ -19,8 +19,6 @@ use crate::{
     units::{format_duration, parse_duration},
 };
 
-const DAY_MS: u64 = 86_400_000;
-
 #[derive(clap::Args, Debug)]
 #[command(arg_required_else_help = true)]
 pub(super) struct Args {
@@ -32,31 +30,33 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Make a key and print it, this once.
+    /// Create an API key. It is printed only once.
     #[command(
-        after_help = "A program shows it in the variable PFLEX_TOKEN, or as `authorization: Bearer KEY` in gRPC \
-        metadata.\n\nExamples:\n  pflex key create nightly-backup --role operator --valid 90d -o name\n  \
-        pflex key create grafana"
+        after_help = "A program passes the key in the variable PFLEX_TOKEN, or as `authorization: Bearer KEY` in\n\
+                      gRPC metadata.\n\n\
+                      Examples:\n  \
+                      pflex key create nightly-backup --role operator --valid 90d -o name\n  \
+                      pflex key create grafana"
     )]
     Create {
         name: String,
-        /// What the program may do; never more than who made the key.
+        /// The key's role; it never exceeds the role of its creator.
         #[arg(long, value_enum, default_value = "monitor")]
         role: RoleArg,
-        /// How long it is good, like 12h or 90d [default: until it is deleted].
+        /// How long the key is valid, like 12h or 90d [default: until it is deleted].
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         valid: Option<Duration>,
-        /// Succeed if there is a key of this name already, which cannot be printed again.
+        /// Succeed if a key with this name already exists. That key cannot be printed again.
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// List the keys.
+    /// List the API keys.
     #[command(after_help = "Example:\n  pflex key list")]
     List {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Remove a key: from now on it lets nobody in.
+    /// Delete an API key. It is rejected from then on.
     #[command(after_help = "Example:\n  pflex key delete nightly-backup --yes")]
     Delete {
         name: String,
@@ -76,7 +76,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
             let request = CreateKeyRequest { request: None, name: name.clone(), role: role.message().into(), valid_ms };
             let key = change!(session, &format!("create key {name}"), UsersClient.create_key(request))?.key;
-            // `-o name` prints the key alone, for a variable.
+            // `-o name` prints only the key, for use in a shell variable.
             tool.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
         }
         Verb::List { view } => {
@@ -108,13 +108,12 @@ async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<KeyRow>, Failur
 fn record(key: &KeyRow) -> Record {
     let left = match key.valid_ms {
         None => "until deleted".to_owned(),
-        Some(ms @ DAY_MS..) => format!("{} d", ms / DAY_MS),
         Some(ms) => format_duration(Duration::from_millis(ms)),
     };
     Record::new(&key.name)
         .column("name", "NAME", &key.name)
         .column("role", "ROLE", role_word(key.role))
-        .column("user", "MADE BY", &key.user)
+        .column("user", "CREATED BY", &key.user)
         .column("valid", "VALID FOR", left)
         .hidden("valid_ms", key.valid_ms)
         .wide("created_at", "CREATED", Value::Time(key.created_at_ms))

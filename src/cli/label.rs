@@ -1,4 +1,4 @@
-//! `pflex label`: small key-value notes on objects, for people and automation. The cluster decides nothing by them.
+//! `pflex label`: key-value labels on objects, for people and automation. They do not affect the cluster's behaviour.
 
 use std::collections::BTreeMap;
 
@@ -25,20 +25,20 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Add or change labels of an object; its other labels stay.
+    /// Add or change labels of an object, keeping its other labels.
     #[command(after_help = "Example:\n  pflex label set volume db owner=billing tier=gold")]
     Set {
         kind: Kind,
-        /// Its name, or id:N.
+        /// The object's name, or id:N.
         name: String,
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_label)]
         labels: Vec<(String, String)>,
     },
-    /// Take labels off an object.
+    /// Remove labels from an object.
     #[command(after_help = "Example:\n  pflex label unset volume db tier")]
     Unset {
         kind: Kind,
-        /// Its name, or id:N.
+        /// The object's name, or id:N.
         name: String,
         #[arg(required = true)]
         keys: Vec<String>,
@@ -53,7 +53,7 @@ pub(super) enum Verb {
     },
 }
 
-/// What can have labels.
+/// The kinds of object that can have labels.
 #[derive(ValueEnum, Clone, Copy, Debug)]
 pub(super) enum Kind {
     Domain,

@@ -33,7 +33,7 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
 fn record(limit: &Limit) -> Record {
     let amount = |value| if limit.name.starts_with("bytes") { Value::Bytes(value) } else { Value::Count(value) };
     Record::new(&limit.name)
-        .column("name", "LIMIT OF", &limit.name)
+        .column("name", "NAME", &limit.name)
         .column("used", "USED", amount(limit.used))
         .column("limit", "LIMIT", amount(limit.limit))
         .column("object", "FULLEST", &limit.object)

@@ -1,7 +1,7 @@
-//! `pflex log-level`: which log lines each process writes, changed while it runs.
+//! `pflex log-level`: shows and changes the log filters of running processes.
 //!
-//! Requests go through an MDM, which checks the caller's role. If no MDM can forward one, the process is asked directly, and then
-//! accepts a change only from the cluster's owner.
+//! Requests go through an MDM, which checks the caller's role. If no MDM can forward one, the process is asked
+//! directly, and then accepts a change only from the cluster's owner.
 
 use std::time::Duration;
 
@@ -19,27 +19,31 @@ use crate::{
     output::{Document, Record, Value},
 };
 
-/// For one process. They are asked side by side.
+/// Timeout for one process; all are queried concurrently.
 const LIMIT: Duration = Duration::from_secs(2);
-/// One that cannot be asked is shown all the same, and the others are as the cluster knows them without a leader.
+/// Processes are listed with stale reads, so that the command also works without a leader.
 const STALE: Freshness = Freshness::Stale;
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(
-    after_help = "A filter is a level (error, warn, info, debug, trace), or several with the parts that they are \
-    for. It holds until the process ends; PFLEX_LOG is the one from the start. \
-    A change needs the role operator and is recorded as an event.\n\n\
-    Examples:\n  pflex log-level\n  pflex log-level debug --of sds1\n  pflex log-level info,pflex_mdm=debug\n  pflex log-level --reset"
+    after_help = "A filter is a level (error, warn, info, debug, trace), or a list of levels per module. It lasts\n\
+                  until the process exits; PFLEX_LOG sets the filter at startup. A change requires the operator\n\
+                  role and is recorded as an event.\n\n\
+                  Examples:\n  \
+                  pflex log-level\n  \
+                  pflex log-level debug --of sds1\n  \
+                  pflex log-level info,pflex_mdm=debug\n  \
+                  pflex log-level --reset"
 )]
 pub(super) struct Args {
     #[command(flatten)]
     pub(super) target: Target,
-    /// Which lines to write from now on [default: show which are written].
+    /// The new log filter [default: show the current filters].
     filter: Option<String>,
-    /// Of this process alone, such as mdm1, sds1 or sdc1 [default: all].
+    /// Only this process, such as mdm1, sds1 or sdc1 [default: all].
     #[arg(long, value_name = "PROCESS")]
     of: Option<String>,
-    /// Go back to the filter from the start.
+    /// Restore the filter that the process started with.
     #[arg(long, conflicts_with = "filter")]
     reset: bool,
 }
@@ -57,13 +61,14 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
         processes.retain(|process| process.name == *name);
         if processes.is_empty() {
             return Err(Failure::new(Exit::NotFound, format!("process {name} does not exist"))
-                .remedy("`pflex log-level` shows those that do"));
+                .remedy("list processes with `pflex log-level`"));
         }
     }
     let filter = if args.reset { Some(String::new()) } else { args.filter };
     let answers =
         future::join_all(processes.iter().map(|process| ask_process(process, &session, filter.as_deref()))).await;
-    // A filter that one refuses all refuse; one that does not answer is a row that says so.
+    // A rejected filter fails the command, since every process would reject it. An unreachable process gets a row with
+    // the error.
     let mut rows = Vec::new();
     for (process, answer) in processes.iter().zip(answers) {
         let (filter, why) = match answer {
@@ -73,7 +78,7 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
             Err(failure) => (Value::Null, failure.to_string()),
         };
         let row = Record::new(&process.name).column("process", "PROCESS", &process.name);
-        rows.push(row.column("filter", "WRITES", filter).column("why", "TROUBLE", why));
+        rows.push(row.column("filter", "FILTER", filter).column("why", "PROBLEM", why));
     }
     tool.print(&Document::List("processes", rows))
 }
@@ -88,12 +93,12 @@ async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
     let mdms = members
         .into_iter()
         .map(|mdm| process(ComponentKind::Mdm, format!("mdm{}", mdm.id), mdm.addresses, |at| at.api));
-    let servers = ask!(session, "list SDSs", STALE, AdminClient.list_sds(all(STALE)))?.sds;
+    let servers = ask!(session, "list servers", STALE, AdminClient.list_sds(all(STALE)))?.sds;
     let servers = servers
         .into_iter()
         .filter_map(|row| row.sds)
         .map(|sds| process(ComponentKind::Sds, sds.name, sds.addresses, |at| at.control));
-    let clients = ask!(session, "list SDCs", STALE, AdminClient.list_sdcs(all(STALE)))?.sdcs;
+    let clients = ask!(session, "list clients", STALE, AdminClient.list_sdcs(all(STALE)))?.sdcs;
     let clients = clients
         .into_iter()
         .filter_map(|row| row.sdc)
@@ -103,7 +108,7 @@ async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
 
 /// Returns the filter of a process, after changing it to `filter` if that is given.
 async fn ask_process(process: &Process, session: &Session, filter: Option<&str>) -> Result<String, Failure> {
-    let what = format!("ask {}", process.name);
+    let what = format!("query {}", process.name);
     let request = ProcessLogFilterRequest {
         kind: process.kind.into(),
         name: process.name.clone(),
@@ -130,7 +135,7 @@ async fn ask_directly(
     session: &Session,
     filter: Option<&str>,
 ) -> Result<String, Failure> {
-    let what = format!("ask {name}");
+    let what = format!("query {name}");
     let endpoint = address.parse::<Endpoint>();
     let endpoint = endpoint.map_err(|_| Failure::new(Exit::Unreachable, format!("{what}: it has not registered")))?;
     let mut client = ProcessClient::new(endpoint.channel());

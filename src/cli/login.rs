@@ -1,4 +1,4 @@
-//! `pflex login`, `logout` and `whoami`: who one is to the cluster.
+//! `pflex login`, `logout` and `whoami`.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{LoginRequest, LogoutRequest, WhoAmIReply, WhoAmIRequest, users_client::UsersClient};
@@ -14,14 +14,15 @@ use crate::{
 
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The login lasts for 12 hours after its last use. It is kept in ~/.config/pflex/logins.toml, which only you \
-        can read.\nPrograms take a key instead (`pflex key create`), in the variable PFLEX_TOKEN.\n\n\
-        Examples:\n  pflex login alice\n  pflex login alice --password-stdin --mdm 10.0.0.1:8001"
+    after_help = "A login expires 12 hours after its last use. It is stored in ~/.config/pflex/logins.toml, which\n\
+                  only you can read. Programs use an API key instead (`pflex key create`), in the variable\n\
+                  PFLEX_TOKEN.\n\n\
+                  Examples:\n  pflex login alice\n  pflex login alice --password-stdin --mdm 10.0.0.1:8001"
 )]
 pub(super) struct LoginArgs {
     #[command(flatten)]
     pub(super) target: Target,
-    /// Your name on the cluster [default: the one on this host].
+    /// Your user name in the cluster [default: $USER].
     user: Option<String>,
     #[command(flatten)]
     password: PasswordArgs,
@@ -32,7 +33,7 @@ pub(super) struct LoginArgs {
 pub(super) struct LogoutArgs {
     #[command(flatten)]
     pub(super) target: Target,
-    /// End all your logins, also those from other hosts.
+    /// End all your logins, including those on other hosts.
     #[arg(long)]
     everywhere: bool,
 }
@@ -47,9 +48,12 @@ pub(super) struct WhoamiArgs {
 pub(super) async fn login(args: LoginArgs, tool: &Tool) -> Result<(), Failure> {
     let session = tool.session()?;
     let here = || std::env::var("USER").ok().filter(|user| !user.is_empty());
-    let user = args.user.or_else(here).ok_or_else(|| Failure::new(Exit::Usage, "whose login? Name the user"))?;
+    let user = args
+        .user
+        .or_else(here)
+        .ok_or_else(|| Failure::new(Exit::Usage, "no user name given and USER is not set; run `pflex login NAME`"))?;
     let password = args.password.ask(&user)?;
-    // Not by the usual way, which would say who one was before.
+    // Bypasses `ask!`, which would send the credentials of the previous login.
     let request = LoginRequest { user: user.clone(), password, ..LoginRequest::default() };
     let reply = session.mdm().read(session.patience(), |connection| {
         let request = request.clone();
@@ -70,16 +74,17 @@ pub(super) async fn logout(args: LogoutArgs, tool: &Tool) -> Result<(), Failure>
     let user = if args.everywhere { login.user.clone() } else { String::new() };
     let request = LogoutRequest { refresh_token: login.refresh_token, user };
     let reply = ask!(session, "log out", Freshness::Linearizable, UsersClient.logout(request));
-    // Whatever the cluster says, nobody uses it here any more.
+    // Forget the local login even if the request failed.
     logins::forget(&members)?;
     let ended = reply?.ended;
-    eprintln!("logged out{}", if ended > 1 { format!(", {ended} times") } else { String::new() });
+    eprintln!("logged out{}", if ended > 1 { format!(" of {ended} sessions") } else { String::new() });
     Ok(())
 }
 
 pub(super) async fn whoami(tool: &Tool) -> Result<(), Failure> {
     let session = tool.session()?;
-    let reply = ask!(session, "ask who I am", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    let reply =
+        ask!(session, "look up the current user", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
     let WhoAmIReply { name, role, access_ms, open } = reply;
     tool.print(&Document::One(
         Record::new(&name)

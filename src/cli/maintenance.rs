@@ -1,6 +1,6 @@
-//! `pflex sds maintenance`: a server is about to be stopped for a while. The MDM proves that nothing is lost by it, takes
-//! the server's leads away, and makes nothing of its absence; the server itself is stopped and started by others. A
-//! protected one moves all its copies elsewhere first.
+//! `pflex sds maintenance`: prepares a server for a planned stop. The MDM checks that all data stays available, moves
+//! the server's primary roles elsewhere, and starts no rebuild while it is down. The operator stops and starts the
+//! server. Protected maintenance first moves all its replicas to other servers.
 
 use std::time::{Duration, Instant};
 
@@ -21,56 +21,58 @@ use crate::{
     units::format_duration,
 };
 
-/// With `--wait`: as long as copies of a busy server take to be in sync again.
+/// Default timeout of `--wait`: enough for the replicas of a busy server to resync.
 const LONG: Duration = Duration::from_secs(600);
-/// Between two tries, or looks.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand, Debug)]
 #[command(arg_required_else_help = true)]
 pub(super) enum Verb {
-    /// Prepare to stop a server: it leads nothing any more, and its copies keep their places while it is away.
+    /// Prepare a server to be stopped: move its primary roles away, and do not rebuild its replicas while it is down.
     #[command(
-        after_help = "Refused while a group would be left without a copy in service: `--wait` waits for copies that are not\n\
-        in sync yet. Said again, it proves again that the server may be stopped.\n\n\
-        `--protected` costs no redundancy: all copies move to other servers first, and then it is in maintenance. Refused\n\
-        when the others cannot take them. `exit` ends that at any time, and brings copies back.\n\n\
-        Example:\n  pflex sds maintenance enter sds1 --wait\n  pflex sds maintenance enter sds1 --protected --wait"
+        after_help = "Refused if a placement group would be left without a replica in service; `--wait` waits for\n\
+                      replicas that are still resyncing. Running the command again repeats the check.\n\n\
+                      `--protected` keeps full redundancy: all replicas move to other servers before maintenance\n\
+                      begins. Refused if the other servers cannot hold them. `exit` ends it at any time and moves\n\
+                      replicas back.\n\n\
+                      Example:\n  \
+                      pflex sds maintenance enter sds1 --wait\n  \
+                      pflex sds maintenance enter sds1 --protected --wait"
     )]
     Enter {
         #[arg(add = Of::Servers.candidates())]
         name: String,
-        /// Wait until it may be stopped [default limit: 10m; 24h with --protected].
+        /// Wait until the server can be stopped [default limit: 10m; 24h with --protected].
         #[arg(long)]
         wait: bool,
-        /// First move all its copies to other servers, so that no group has fewer while it is away.
+        /// First move all its replicas to other servers, so that redundancy is not reduced while it is down.
         #[arg(long)]
         protected: bool,
     },
-    /// Say that a server is there again, or is to be missed from now on.
+    /// End maintenance. If the server is still down, it is treated as failed from now on.
     #[command(after_help = "Example:\n  pflex sds maintenance exit sds1 --wait")]
     Exit {
         #[arg(add = Of::Servers.candidates())]
         name: String,
-        /// Wait until it is alive and its copies are in sync [default limit: 10m].
+        /// Wait until the server is active and its replicas are in sync [default limit: 10m].
         #[arg(long)]
         wait: bool,
     },
 }
 
-/// Returns the server's name.
+/// Enters or exits maintenance, and returns the server's name.
 pub(super) async fn run(verb: Verb, tool: &Tool, session: &Session) -> Result<String, Failure> {
     let deadline = Instant::now() + tool.options.timeout.unwrap_or(LONG);
     match verb {
         Verb::Enter { name, wait, protected: true } => protected(tool, session, name, wait).await,
         Verb::Enter { name, wait, protected: false } => {
-            let what = format!("enter maintenance of SDS {name}");
+            let what = format!("enter maintenance of server {name}");
             let mut told = false;
             loop {
                 let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
                 match change!(session, &what, TopologyClient.enter_maintenance(request)) {
                     Ok(_) => break,
-                    // What is missing may come; everything else stays as it is.
+                    // A conflict may clear as replicas resync; other errors are permanent.
                     Err(refusal) if wait && refusal.exit() == Exit::Conflict => {
                         if Instant::now() >= deadline {
                             return Err(refusal);
@@ -83,19 +85,19 @@ pub(super) async fn run(verb: Verb, tool: &Tool, session: &Session) -> Result<St
                     Err(failure) => return Err(failure),
                 }
             }
-            eprintln!("SDS {name} is in maintenance and may be stopped");
+            eprintln!("server {name} is in maintenance and may be stopped");
             Ok(name)
         }
         Verb::Exit { name, wait } => {
-            let what = format!("exit maintenance of SDS {name}");
+            let what = format!("exit maintenance of server {name}");
             let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
             change!(session, &what, TopologyClient.exit_maintenance(request))?;
             while let Some(missing) = if wait { missing(session, &what, &name).await? } else { None } {
                 if Instant::now() >= deadline {
                     let limit = format_duration(tool.options.timeout.unwrap_or(LONG));
-                    let why = format!("{what}: it is not in maintenance any more, but after {limit} {missing}");
+                    let why = format!("{what}: maintenance has ended, but after {limit} {missing}");
                     return Err(Failure::new(Exit::TimedOut, why)
-                        .remedy("`pflex why sds NAME` says more; or give a longer --timeout"));
+                        .remedy("see `pflex why sds NAME`, or give a longer --timeout"));
                 }
                 tokio::time::sleep(PAUSE).await;
             }
@@ -104,15 +106,16 @@ pub(super) async fn run(verb: Verb, tool: &Tool, session: &Session) -> Result<St
     }
 }
 
-/// All copies move elsewhere first, which takes as long as a drain.
+/// Enters protected maintenance, which moves all replicas off the server and takes as long as a drain.
 async fn protected(tool: &Tool, session: &Session, name: String, wait: bool) -> Result<String, Failure> {
-    let what = format!("enter protected maintenance of SDS {name}");
+    let what = format!("enter protected maintenance of server {name}");
     let request = MaintenanceRequest { request: None, sds: name.clone(), protected: true };
     let reply = change!(session, &what, TopologyClient.enter_maintenance(request))?;
     let (mut entered, mut left) = (reply.entered, reply.copies_left);
     if !entered {
         eprintln!(
-            "SDS {name}: {left} copies move to other servers first; `pflex sds show {name}` says when it is in maintenance"
+            "server {name}: moving {left} replicas to other servers first; `pflex sds show {name}` shows when \
+                 it is in maintenance"
         );
     }
     let limit = tool.options.timeout.unwrap_or(drain::LONG);
@@ -126,8 +129,8 @@ async fn protected(tool: &Tool, session: &Session, name: String, wait: bool) -> 
         let sds = row.sds.unwrap_or_default();
         (entered, left) = (sds.maintenance_since_ms.is_some(), progress.copies_left);
         if !entered && sds.protected_since_ms.is_none() {
-            let why = format!("{what}: it was ended meanwhile");
-            return Err(Failure::new(Exit::Conflict, why).remedy("say it again if it is to be"));
+            let why = format!("{what}: it was cancelled while this command was waiting");
+            return Err(Failure::new(Exit::Conflict, why).remedy("run the command again to restart it"));
         }
         let words = drain::progress(&progress);
         if !entered && left > 0 && told != words {
@@ -135,27 +138,29 @@ async fn protected(tool: &Tool, session: &Session, name: String, wait: bool) -> 
             told.clone_from(&words);
         }
         if !entered && Instant::now() >= deadline {
-            let why = format!("{what}: after {} {words}", format_duration(limit));
-            return Err(Failure::new(Exit::TimedOut, why)
-                .remedy("it goes on; `pflex sds show NAME` says when it is in maintenance, `exit` ends it"));
+            let why = format!("{what}: timed out after {}: {words}", format_duration(limit));
+            return Err(Failure::new(Exit::TimedOut, why).remedy(
+                "the move continues; watch it with `pflex sds show NAME`, or cancel it with `pflex sds \
+                     maintenance exit NAME`",
+            ));
         }
         tokio::time::sleep(if entered { Duration::ZERO } else { PAUSE }).await;
     }
     if entered {
-        eprintln!("SDS {name} is in maintenance and may be stopped: every group has all of its copies elsewhere");
+        eprintln!("server {name} is in maintenance and may be stopped: all its replicas have moved to other servers");
     }
     Ok(name)
 }
 
-/// What keeps a server from being as before; none when its copies are in sync.
+/// Why the server is not fully back in service; `None` once it is active and its replicas are in sync.
 async fn missing(session: &Session, what: &str, name: &str) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
     let row = only(ask!(session, what, fresh, AdminClient.list_sds(one(fresh, name)))?.sds, "sds", name)?;
     Ok(if !row.sds.is_some_and(|sds| sds.alive) {
-        Some("it is not alive".to_owned())
+        Some("the server is down".to_owned())
     } else if let Some(device) = row.devices.iter().find(|device| !device.alive) {
-        Some(format!("its device {} ({}) is not in service", device.id, device.path))
+        Some(format!("its device {} ({}) is down", device.id, device.path))
     } else {
-        (row.pgs_joining > 0).then(|| format!("{} of its copies are not in sync", row.pgs_joining))
+        (row.pgs_joining > 0).then(|| format!("{} of its replicas are not in sync", row.pgs_joining))
     })
 }

@@ -1,4 +1,4 @@
-//! `pflex man-pages DIR`: a manual page for every command, made from its help text, so that the two cannot differ.
+//! `pflex man-pages DIR`: generates a manual page for every command from its help text.
 
 use std::{
     fs, io,
@@ -16,7 +16,7 @@ use crate::error::Failure;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:\n  pflex man-pages ~/.local/share/man/man1")]
 pub(super) struct Args {
-    /// Where the pages go; it is made if it does not exist.
+    /// The output directory; created if it does not exist.
     dir: PathBuf,
 }
 
@@ -27,7 +27,7 @@ pub(super) fn run(args: &Args, mut program: Command) -> Result<(), Failure> {
 }
 
 fn write(command: &Command, dir: &Path) -> io::Result<()> {
-    // The generator would run the examples together into one paragraph.
+    // `after_help` is rendered separately, because the generator would merge the examples into one paragraph.
     let man = Man::new(command.clone().after_help(None::<&str>)).source(concat!("pflex ", env!("CARGO_PKG_VERSION")));
     let mut page = Vec::new();
     man.render(&mut page)?;
@@ -36,7 +36,7 @@ fn write(command: &Command, dir: &Path) -> io::Result<()> {
     command.get_subcommands().filter(|verb| !verb.is_hide_set()).try_for_each(|verb| write(verb, dir))
 }
 
-/// Indented lines keep their layout.
+/// Renders `after_help` as a USAGE section; indented lines keep their layout.
 fn notes(help: &str) -> Roff {
     let mut roff = Roff::new();
     roff.control("SH", ["USAGE"]);

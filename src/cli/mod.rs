@@ -1,6 +1,7 @@
-//! The command line: what can be typed, and what each part of it leads to.
+//! The `pflex` command line: argument parsing and dispatch.
 //!
-//! One noun per file; each has an `Args` and a `run`. Every failure ends here as one line on stderr and an exit status.
+//! Each command has a module with an `Args` and a `run`. Every failure ends here as one line on stderr and an exit
+//! status.
 
 mod alert;
 mod bundle;
@@ -66,7 +67,7 @@ use crate::{
     trace::Trace,
 };
 
-/// Software-defined block storage: volumes from the disks of ordinary servers.
+/// Software-defined block storage: replicated volumes on the disks of ordinary servers.
 #[derive(clap::Parser, Debug)]
 #[command(
     name = "pflex",
@@ -91,104 +92,105 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Start a whole cluster on this host, or what of it is not running.
+    /// Start a complete cluster on this host, or restart its stopped processes.
     Up(local::UpArgs),
     /// Stop the cluster on this host.
     Down(local::DownArgs),
-    /// Health in one screen.
+    /// Show a summary of the cluster's health.
     Status(status::Args),
-    /// The MDM quorum.
+    /// Manage the cluster: MDM membership, security, backup and restore.
     #[command(after_help = "Example:\n  pflex cluster status -o table")]
     Cluster(cluster::Args),
-    /// Protection domains.
+    /// Manage protection domains.
     #[command(after_help = "Example:\n  pflex domain list")]
     Domain(domain::Args),
-    /// Storage pools.
+    /// Manage storage pools.
     #[command(after_help = "Example:\n  pflex pool list")]
     Pool(pool::Args),
-    /// Servers that fail together.
+    /// Manage fault sets: servers that fail together.
     #[command(after_help = "Example:\n  pflex fault-set list")]
     FaultSet(fault_set::Args),
-    /// Placement groups: the parts of a pool that are replicated together.
+    /// Inspect and recover placement groups (PGs), a pool's units of replication.
     #[command(after_help = "Example:\n  pflex pg list --unhealthy")]
     Pg(pg::Args),
-    /// Storage servers; with --config, run one.
+    /// Manage storage servers; with --config, run one.
     Sds(sds::Args),
-    /// The servers' disks.
+    /// Manage the servers' disks.
     #[command(after_help = "Example:\n  pflex device list")]
     Device(device::Args),
-    /// Storage clients; with --config, run one.
+    /// Manage storage clients; with --config, run one.
     Sdc(sdc::Args),
-    /// Volumes.
+    /// Manage volumes.
     #[command(
         after_help = "Examples:\n  pflex volume list\n  pflex volume create db --size 10GiB\n  pflex volume map db sdc1"
     )]
     Volume(volume::Args),
-    /// Volumes as they were at one point in time.
+    /// Manage point-in-time snapshots of volumes.
     #[command(after_help = "Examples:\n  pflex snapshot create db@monday\n  pflex snapshot list db")]
     Snapshot(snapshot::Args),
-    /// Snapshots that are taken and deleted automatically.
+    /// Manage schedules that take and expire snapshots automatically.
     #[command(after_help = "Example:\n  pflex schedule create hourly --every 1h --keep 24,7")]
     Schedule(schedule::Args),
-    /// Copies that are being filled again.
+    /// Monitor and throttle the rebuild of replicas.
     #[command(after_help = "Example:\n  pflex rebuild list --watch")]
     Rebuild(rebuild::Args),
-    /// Key-value notes on volumes and other objects.
+    /// Manage key-value labels on volumes and other objects.
     #[command(after_help = "Example:\n  pflex label set volume db owner=billing")]
     Label(label::Args),
-    /// IO tokens.
+    /// Inspect and audit IO tokens.
     #[command(after_help = "Example:\n  pflex token list")]
     Token(token::Args),
-    /// Health of each component.
+    /// Show the health of each component.
     Health(health::Args),
-    /// Everything there is, as a tree.
+    /// Show all objects of the cluster as a tree.
     Topology(topology::Args),
-    /// What happened, who did it, and when.
+    /// Show the event log: what happened, who did it, and when.
     #[command(after_help = "Example:\n  pflex event list --since 1h")]
     Event(event::Args),
-    /// What is wrong now and was wrong before, as the console keeps it.
+    /// List and acknowledge alerts, and configure notifications.
     #[command(after_help = "Example:\n  pflex alert list")]
     Alert(alert::Args),
-    /// Why an object is in its state.
+    /// Explain why an object is in its current state.
     Why(why::Args),
-    /// Limits, and how close the cluster is to them.
+    /// Show the cluster's limits and their current usage.
     Limits(limits::Args),
-    /// Numbers to tune while the cluster runs.
+    /// Show and change runtime settings.
     #[command(after_help = "Example:\n  pflex settings list")]
     Settings(settings::Args),
-    /// Which log lines the processes write, changed while they run.
+    /// Show or change the log filters of running processes.
     LogLevel(log_level::Args),
     /// Log in to a cluster.
     Login(login::LoginArgs),
     /// Log out.
     Logout(login::LogoutArgs),
-    /// Whom the cluster takes you for.
+    /// Show your user name and role.
     Whoami(login::WhoamiArgs),
-    /// People who may use the cluster.
+    /// Manage users.
     #[command(after_help = "Example:\n  pflex user create alice --role operator")]
     User(user::Args),
-    /// Keys by which programs are known to the cluster.
+    /// Manage API keys for programs.
     #[command(after_help = "Example:\n  pflex key create nightly-backup --role operator")]
     Key(key::Args),
-    /// Run a metadata manager.
+    /// Run a metadata manager (MDM).
     Mdm(daemon::MdmArgs),
-    /// Run the console.
+    /// Run the management console.
     Mgmt(daemon::MgmtArgs),
     /// Print a completion script for a shell.
     Completions(completions::Args),
     /// Write the manual pages.
     ManPages(manual::Args),
-    /// Join this host to a cluster and run its daemons as services of the package.
+    /// Join this host to a cluster and run its daemons as system services.
     #[command(subcommand, after_help = "Example:\n  pflex setup init --address 10.0.0.1")]
     Setup(setup::Verb),
-    /// Configuration files of the daemons.
+    /// Validate the daemons' configuration files.
     #[command(subcommand, after_help = "Example:\n  pflex config check /etc/pflex/sds.toml")]
     Config(config::Verb),
     /// Collect state, configurations, logs, versions and metrics into one archive.
     SupportBundle(bundle::Args),
 }
 
-/// Parses, runs, reports. If a shell asks for completions, that is all there is to do.
+/// Parses the arguments, runs the command and reports its failure. Serves a shell's completion request instead if there
+/// is one.
 pub(crate) fn main() -> ExitCode {
     CompleteEnv::with_factory(Cli::command).var(completions::VARIABLE).bin("pflex").complete();
     let cli = match Cli::try_parse() {
@@ -269,7 +271,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
     }
 }
 
-/// What a verb needs: the cluster, and how to print.
+/// What every command needs: the global options, the target cluster and the trace id.
 pub(crate) struct Tool {
     options: Options,
     target: Target,
@@ -277,7 +279,7 @@ pub(crate) struct Tool {
 }
 
 impl Tool {
-    /// Runs one verb on a runtime of its own. One thread is enough: a verb waits far more than it works.
+    /// Runs a command on its own single-threaded runtime; commands mostly wait for IO.
     fn block_on<T>(self, verb: impl AsyncFnOnce(&Self) -> Result<T, Failure>) -> Result<T, Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -286,20 +288,20 @@ impl Tool {
         let outcome = self.trace.of(Cli::command, || runtime.block_on(verb(&self)));
         // An interrupted transfer may leave a thread that blocks on a pipe, and dropping the runtime would wait for it.
         runtime.shutdown_background();
-        // With several clusters about, nobody answers perhaps because another one was meant.
+        // Name the chosen cluster: with several configured, the user may have meant another one.
         outcome.map_err(|failure| match failure.exit() {
             Exit::Unreachable => failure.also(self.target.chosen()),
             _ => failure,
         })
     }
 
-    /// The conversation with the MDM; made when a verb first needs it.
+    /// Creates a session with the target cluster's MDMs.
     fn session(&self) -> Result<Session, Failure> {
         let members = self.target.members()?;
         Ok(Session::with(members, self.options.timeout.unwrap_or(DEFAULT_TIMEOUT), self.trace))
     }
 
-    /// The format asked for, else `default`.
+    /// The format given with `-o`, otherwise `default`.
     fn format(&self, default: Format) -> Format {
         self.options.output.unwrap_or(default)
     }
@@ -318,7 +320,7 @@ mod tests {
         Cli::command().debug_assert();
     }
 
-    /// The command lines in a help text, without what a shell does around them.
+    /// Extracts the example commands from a help text, without shell pipes and redirections.
     fn examples(help: &str) -> Vec<&str> {
         let lines = help.lines().filter(|line| line.starts_with("  "));
         let commands = lines.filter_map(|line| line.find("pflex ").map(|at| &line[at..]));
@@ -328,7 +330,7 @@ mod tests {
             .collect()
     }
 
-    /// Each help ends with something to copy, and that is a command of this program: a leaf's is its own.
+    /// Every help text has examples that parse, including one of its own command.
     #[test]
     fn every_command_has_an_example_that_can_be_typed() {
         fn check(command: &clap::Command, path: &str) {
@@ -351,7 +353,7 @@ mod tests {
         check(&Cli::command(), "pflex");
     }
 
-    /// What the contract promises of every verb of a kind.
+    /// Verbs with the same name take the same standard flags in every command.
     #[test]
     fn verbs_of_a_kind_have_the_flags_of_their_kind() {
         fn check(command: &clap::Command, path: &str) {

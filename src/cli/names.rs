@@ -1,4 +1,4 @@
-//! Ids to names: the MDM's objects refer to one another by id, people by name. An object that is gone shows as `#7`.
+//! Resolves object ids to names, and builds list requests. An id whose object no longer exists is shown as `#7`.
 
 use std::collections::HashMap;
 
@@ -34,18 +34,18 @@ impl Names {
     }
 
     pub(super) async fn sdcs(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list SDCs", freshness, AdminClient.list_sdcs(all(freshness)))?;
+        let reply = ask!(session, "list clients", freshness, AdminClient.list_sdcs(all(freshness)))?;
         Ok(Self(reply.sdcs.into_iter().filter_map(|row| row.sdc).map(|sdc| (sdc.id, sdc.name)).collect()))
     }
 
     pub(super) async fn sds(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list SDSs", freshness, AdminClient.list_sds(all(freshness)))?;
+        let reply = ask!(session, "list servers", freshness, AdminClient.list_sds(all(freshness)))?;
         Ok(Self(reply.sds.into_iter().filter_map(|row| row.sds).map(|sds| (sds.id, sds.name)).collect()))
     }
 
-    /// Each device by the name of its server.
+    /// Names each device `SERVER/ID`.
     pub(super) async fn devices(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = ask!(session, "list SDSs", freshness, AdminClient.list_sds(all(freshness)))?;
+        let reply = ask!(session, "list servers", freshness, AdminClient.list_sds(all(freshness)))?;
         let mut names = HashMap::new();
         for row in reply.sds {
             let server = row.sds.map(|sds| sds.name).unwrap_or_default();
@@ -60,21 +60,20 @@ pub(super) fn all(freshness: Freshness) -> ListRequest {
     ListRequest { stale: freshness.is_stale(), name: String::new() }
 }
 
-/// A request for one object; NOT_FOUND if there is none of that name.
+/// A request for one object; the MDM answers NOT_FOUND if the name is unknown.
 pub(super) fn one(freshness: Freshness, name: &str) -> ListRequest {
     ListRequest { stale: freshness.is_stale(), name: name.to_owned() }
 }
 
-/// How fresh a request's answer must be.
+/// The read consistency that a request asks for.
 pub(super) fn freshness(request: &ListRequest) -> Freshness {
     if request.stale { Freshness::Stale } else { Freshness::Linearizable }
 }
 
-/// The element of a list that was asked for by name. A server that answers with none has broken its contract, and the
-/// user still gets "not found".
+/// The single row of a reply to a request by name. An empty reply is reported as "not found".
 pub(super) fn only<T>(rows: Vec<T>, kind: &str, name: &str) -> Result<T, Failure> {
     rows.into_iter().next().ok_or_else(|| {
         Failure::new(crate::error::Exit::NotFound, format!("{kind} {name} does not exist"))
-            .remedy(format!("`pflex {kind} list` shows those that do"))
+            .remedy(format!("see `pflex {kind} list`"))
     })
 }

@@ -1,5 +1,5 @@
-//! What domains, pools, servers and clients have in common: they are listed, shown and removed by name. A kind says how
-//! its rows are fetched, printed and removed; the verbs are said once, here.
+//! Generic `list`, `show`, `rename` and `delete` verbs for named objects such as domains, pools, servers and clients.
+//! Each [`Kind`] defines how its rows are fetched, printed and removed.
 
 use pflex_proto::pb::{DeleteRequest, ListRequest, RenameKind, RenameObjectRequest, topology_client::TopologyClient};
 
@@ -17,30 +17,30 @@ use crate::{
 
 /// A kind of object.
 pub(super) trait Kind {
-    /// As messages say it, and many of them.
+    /// The kind's name in messages.
     const NOUN: &'static str;
-    /// See `NOUN`.
+    /// The plural of `NOUN`.
     const NOUNS: &'static str;
     /// The noun on the command line.
     const COMMAND: &'static str;
-    /// The verb that takes one away, and how it says that it has.
+    /// The verb that removes an object, and its past participle.
     const REMOVE: (&'static str, &'static str) = ("delete", "deleted");
-    /// What goes with it.
+    /// Appended to the confirmation to say what else is removed.
     const LOSS: &'static str = "";
 
-    /// The rows asked for, as they are printed. `what` names the action in an error.
+    /// Fetches the requested rows as records. `what` names the operation in errors.
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure>;
 
-    /// More of one object than a list shows.
+    /// Adds the fields that `show` prints but `list` does not.
     async fn more(_: &Session, _: &str, _: Freshness, record: Record) -> Result<Record, Failure> {
         Ok(record)
     }
 
-    /// Takes one away.
+    /// Removes one object.
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure>;
 }
 
-/// `list`
+/// Runs the `list` verb.
 pub(super) async fn list<K: Kind>(tool: &Tool, session: &Session, view: &ViewArgs) -> Result<(), Failure> {
     let what = format!("list {}", K::NOUNS);
     view.show(tool, async || {
@@ -50,17 +50,17 @@ pub(super) async fn list<K: Kind>(tool: &Tool, session: &Session, view: &ViewArg
     .await
 }
 
-/// `show`
+/// Runs the `show` verb.
 pub(super) async fn show<K: Kind>(tool: &Tool, session: &Session, name: &str, view: &ViewArgs) -> Result<(), Failure> {
     view.show(tool, async || page::<K>(session, name, view.freshness()).await).await
 }
 
-/// The object as a change left it.
+/// Prints the object's state after a change.
 pub(super) async fn print<K: Kind>(tool: &Tool, session: &Session, name: &str) -> Result<(), Failure> {
     tool.print(&page::<K>(session, name, Freshness::Linearizable).await?)
 }
 
-/// `rename`
+/// Runs the `rename` verb.
 pub(super) async fn rename<K: Kind>(
     tool: &Tool,
     session: &Session,
@@ -75,7 +75,7 @@ pub(super) async fn rename<K: Kind>(
     print::<K>(tool, session, &new_name).await
 }
 
-/// `remove` or `delete`: what does not exist is an error before anything is asked.
+/// `remove` or `delete`. Fails before asking for confirmation if the object does not exist.
 pub(super) async fn remove<K: Kind>(session: &Session, name: &str, args: ConfirmArgs) -> Result<(), Failure> {
     let (verb, done) = K::REMOVE;
     let object = format!("{} {name}", K::NOUN);
@@ -94,7 +94,7 @@ async fn page<K: Kind>(session: &Session, name: &str, freshness: Freshness) -> R
     let what = format!("show {} {name}", K::NOUN);
     let records = K::records(session, &what, one(freshness, name)).await?;
     let record = only(records, K::COMMAND, name)?;
-    // It may have been asked for by id.
+    // `name` may have been an id; use the resolved name.
     let name = record.name.clone();
     Ok(Document::One(K::more(session, &name, freshness, record).await?))
 }

@@ -1,4 +1,4 @@
-//! `pflex pg`: placement groups, and the forced promotion of a copy that is not in sync (rule S12).
+//! `pflex pg`: lists placement groups (PGs) and force-promotes an out-of-sync replica (rule S12).
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -22,9 +22,8 @@ use crate::{
     units::format_duration,
 };
 
-/// For a forced promotion in all: the old tokens end after 70 s, and a new leader counts anew.
+/// Default timeout of a forced promotion: old tokens expire after 70 s, and a new leader restarts that wait.
 const LONG: std::time::Duration = std::time::Duration::from_secs(300);
-/// Between two looks whether it may be carried out.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[derive(clap::Args, Debug)]
@@ -41,47 +40,49 @@ pub(super) enum Verb {
     /// List the placement groups.
     #[command(after_help = "Example:\n  pflex pg list --pool default --unhealthy")]
     List {
-        /// Only of this pool.
+        /// Only PGs of this pool.
         #[arg(long, add = Of::Pools.candidates())]
         pool: Option<String>,
-        /// Only those without all their copies in sync.
+        /// Only PGs whose replicas are not all in sync.
         #[arg(long)]
         unhealthy: bool,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a placement group.
     #[command(after_help = "Example:\n  pflex pg show default.17")]
     Show {
-        /// The group: its pool, by name or number, and its number there.
+        /// The PG: its pool's name or id, a dot, and its index.
         #[arg(value_name = "POOL.NUMBER")]
         pg: String,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Make a copy that is not in sync the only one, and give up what only the others have.
+    /// Make an out-of-sync replica the only replica, losing the writes that only the others have.
     #[command(
-        after_help = "For a group whose in-sync copies are all away and will not return. Their writes since the copy left the\n\
-        group are lost. First the group is frozen: from then on no volume of its pool gets new tokens, so their IO\n\
-        waits. Once no older token can be used any more (70 s, or at once if the old copies are proven dead), the\n\
-        copy is promoted. Interrupted, the group stays frozen: run it again, or `pflex pg unfreeze`. An old copy\n\
-        that comes back later is stale, and is filled from the new one.\n\n\
-        Example:\n  pflex pg force-promote default.17 --copy sds2 --yes"
+        after_help = "Use this when all in-sync replicas of a placement group (PG) are permanently down. Writes\n\
+                      made since the chosen replica fell out of sync are lost.\n\n\
+                      The PG is frozen first: no volume of its pool gets new tokens, so their IO waits. Once all\n\
+                      older tokens have expired (70 s, or immediately if the old replicas are proven dead), the\n\
+                      replica is promoted. If the command is interrupted, the PG stays frozen: run it again, or\n\
+                      run `pflex pg unfreeze`. An old replica that returns later is resynced from the promoted\n\
+                      one.\n\n\
+                      Example:\n  pflex pg force-promote default.17 --copy sds2 --yes"
     )]
     ForcePromote {
-        /// The group: its pool, by name or number, and its number there.
+        /// The PG: its pool's name or id, a dot, and its index.
         #[arg(value_name = "POOL.NUMBER")]
         pg: String,
-        /// The copy to promote: its device's number, or its server's name.
+        /// The replica to promote: its device id or its server's name.
         #[arg(long, value_name = "DEVICE-OR-SDS")]
         copy: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Give a forced promotion up, while it is not carried out.
+    /// Cancel a forced promotion that has not completed.
     #[command(after_help = "Example:\n  pflex pg unfreeze default.17")]
     Unfreeze {
-        /// The group: its pool, by name or number, and its number there.
+        /// The PG: its pool's name or id, a dot, and its index.
         #[arg(value_name = "POOL.NUMBER")]
         pg: String,
     },
@@ -112,7 +113,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             let (pool, found) = table.find(&pg)?;
             let request = UnfreezePgRequest { request: None, pool: pool.name.clone(), index: index(found) };
             change!(session, &format!("unfreeze pg {pg}"), RecoveryClient.unfreeze_pg(request))?;
-            eprintln!("pg {pg} is not frozen any more; pool {} gets tokens again", pool.name);
+            eprintln!("pg {pg} is no longer frozen; volumes of pool {} get tokens again", pool.name);
             Ok(())
         }
     }
@@ -125,14 +126,15 @@ async fn force_promote(
     copy: &str,
     confirm: ConfirmArgs,
 ) -> Result<(), Failure> {
-    let what = format!("promote a copy of pg {name}");
+    let what = format!("promote a replica of pg {name}");
     let table = Groups::load(session, Freshness::Linearizable, String::new()).await?;
     let (pool, pg) = table.find(name)?;
     let device_id = table.copy_of(pg, copy)?;
     let id = id(pg);
     let lost: Vec<String> = pg.in_sync.iter().map(|member| table.devices.of(member.device_id)).collect();
     let action = format!(
-        "promote the copy of pg {id} on {} and lose for good what only {} has; every volume of pool {} waits meanwhile",
+        "promote the replica of pg {id} on {}, permanently lose the writes held only by {}, and pause IO on \
+             every volume of pool {} meanwhile",
         table.devices.of(device_id),
         lost.join(", "),
         pool.name
@@ -141,14 +143,17 @@ async fn force_promote(
     let request = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
     let freeze = async |session: &Session| change!(session, &what, RecoveryClient.freeze_pg(request));
     let Some(frozen) = confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
-    eprintln!("pg {id} is frozen; {} volumes of pool {pool} get no new tokens until it is over", frozen.volumes.len());
+    eprintln!(
+        "pg {id} is frozen; {} volumes of pool {pool} get no new tokens until the promotion ends",
+        frozen.volumes.len()
+    );
     let (started, wait) = (Instant::now(), tool.options.timeout.unwrap_or(LONG));
     loop {
         let request = PromotePgRequest { request: None, pool: pool.clone(), index, device_id };
         let reply = change!(session, &what, RecoveryClient.promote_pg(request))?;
         if reply.wait_ms == 0 {
             eprintln!(
-                "pg {id} goes on from its copy on {}; what only {} had is lost",
+                "promoted the replica of pg {id} on {}; the writes held only by {} are lost",
                 table.devices.of(device_id),
                 lost.join(", ")
             );
@@ -157,18 +162,19 @@ async fn force_promote(
         }
         let left = std::time::Duration::from_millis(reply.wait_ms);
         if started.elapsed() >= wait {
-            let why = format!("{what}: it is frozen, and older tokens end in {} only", format_duration(left));
+            let why =
+                format!("{what}: timed out; the PG is frozen, and older tokens expire in {}", format_duration(left));
             return Err(Failure::new(Exit::TimedOut, why)
-                .remedy("run it again to go on, or give it up with `pflex pg unfreeze`"));
+                .remedy("run the command again to resume, or cancel with `pflex pg unfreeze`"));
         }
         if started.elapsed() < LOOK_EVERY {
-            eprintln!("waiting {} until no older token can be used any more", format_duration(left));
+            eprintln!("waiting {} for older tokens to expire", format_duration(left));
         }
         tokio::time::sleep(left.min(LOOK_EVERY)).await;
     }
 }
 
-/// Placement groups with the names that their ids stand for.
+/// Placement groups, with their pools and device names.
 struct Groups {
     pgs: Vec<Pg>,
     pools: BTreeMap<u32, Pool>,
@@ -176,7 +182,7 @@ struct Groups {
 }
 
 impl Groups {
-    /// Of one pool, or of all.
+    /// Loads the PGs of `pool`, or of all pools if it is empty.
     async fn load(session: &Session, fresh: Freshness, pool: String) -> Result<Self, Failure> {
         let request = ListPgsRequest { stale: fresh.is_stale(), pool };
         let pgs = ask!(session, "list placement groups", fresh, AdminClient.list_pgs(request))?.pgs;
@@ -189,16 +195,16 @@ impl Groups {
         let (pool, number) = name
             .rsplit_once('.')
             .and_then(|(pool, number)| Some((pool, number.parse::<u32>().ok()?)))
-            .ok_or_else(|| Failure::new(Exit::Usage, format!("pg {name}: a group is POOL.NUMBER, like default.17")))?;
+            .ok_or_else(|| Failure::new(Exit::Usage, format!("pg {name}: expected POOL.NUMBER, like default.17")))?;
         let pool = self.pools.values().find(|row| row.name == pool || row.id.to_string() == pool);
         let pg = pool.and_then(|pool| self.pgs.iter().find(|pg| pg_pool(pg) == pool.id && index(pg) == number));
         pool.zip(pg).ok_or_else(|| {
             Failure::new(Exit::NotFound, format!("pg {name}: there is no such placement group"))
-                .remedy("`pflex pg list` shows those there are")
+                .remedy("see `pflex pg list`")
         })
     }
 
-    /// The device of the copy that a person means.
+    /// Resolves `--copy` (a device id, `SERVER/ID` or a server name) to the device of one of the PG's replicas.
     fn copy_of(&self, pg: &Pg, copy: &str) -> Result<u32, Failure> {
         let on = |device: &&u32| {
             let (name, number) = (self.devices.of(**device), device.to_string());
@@ -206,8 +212,8 @@ impl Groups {
         };
         pg.replica_device_ids.iter().find(on).copied().ok_or_else(|| {
             let copies: Vec<String> = pg.replica_device_ids.iter().map(|device| self.devices.of(*device)).collect();
-            Failure::new(Exit::NotFound, format!("pg {}: it has no copy on {copy}", id(pg)))
-                .remedy(format!("it has copies on {}", copies.join(", ")))
+            Failure::new(Exit::NotFound, format!("pg {} has no replica on {copy}", id(pg)))
+                .remedy(format!("its replicas are on {}", copies.join(", ")))
         })
     }
 
@@ -216,7 +222,7 @@ impl Groups {
             && pg.in_sync.len() == pg.replica_device_ids.len() - usize::from(pg.leaving_device_id != 0)
     }
 
-    /// The device whose copy is being promoted by force.
+    /// The device whose replica is being force-promoted.
     fn frozen_for(&self, pg: &Pg) -> Option<u32> {
         let pool = self.pools.get(&pg_pool(pg))?;
         pool.frozen.iter().find(|frozen| frozen.index == index(pg)).map(|frozen| frozen.device_id)
@@ -246,7 +252,7 @@ impl Groups {
             .column("state", "STATE", self.state(pg))
             .column("primary_device", "PRIMARY", primary)
             .column("in_sync_text", "IN SYNC", in_sync.join(", "))
-            .column("copies_text", "COPIES", replicas.join(", "))
+            .column("copies_text", "REPLICAS", replicas.join(", "))
             .wide("epoch", "EPOCH", pg.epoch)
             .hidden("in_sync", list(&in_sync))
             .hidden("copies", list(&replicas))
@@ -261,7 +267,7 @@ impl Groups {
     }
 }
 
-/// Copies that are not in sync and have everything, as long as the primary has answered nothing (S11).
+/// Replicas outside the in-sync set that still have every write, because the primary has not activated yet (S11).
 fn fallback(pg: &Pg) -> impl Iterator<Item = u32> + '_ {
     let in_sync = |device: &u32| pg.in_sync.iter().any(|member| member.device_id == *device);
     pg.fallback_device_ids.iter().copied().filter(move |device| !in_sync(device))
@@ -275,7 +281,7 @@ fn index(pg: &Pg) -> u32 {
     pg.id.as_ref().map_or(0, |id| id.index)
 }
 
-/// As `why` and events print it.
+/// The PG's id in the form that `why` and events print.
 fn id(pg: &Pg) -> String {
     format!("{}.{}", pg_pool(pg), index(pg))
 }

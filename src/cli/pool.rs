@@ -1,4 +1,4 @@
-//! `pflex pool`: storage pools, where volumes get their space and their number of copies.
+//! `pflex pool`: manages storage pools, which provide volumes with capacity and redundancy.
 
 use clap::{Subcommand, ValueEnum};
 use pflex_proto::pb::{
@@ -33,31 +33,31 @@ pub(super) struct Args {
 /// When a write is acknowledged.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
-    /// When every in-sync copy has it on disk.
+    /// When every in-sync replica has it on disk.
     Sync,
-    /// When every in-sync copy has it in memory; a flush makes it durable.
+    /// When every in-sync replica has it in memory; a flush makes it durable.
     Writeback,
 }
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Make a pool.
+    /// Create a pool.
     #[command(after_help = "Example:\n  pflex pool create fast --domain default --copies 2")]
     Create {
         name: String,
-        /// The protection domain whose servers give the space.
+        /// The protection domain whose servers provide the capacity.
         #[arg(long, add = Of::Domains.candidates())]
         domain: String,
-        /// Copies of each chunk.
+        /// Number of copies of the data.
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
         copies: u32,
-        /// Placement groups, a power of two [default: the MDM's].
+        /// Number of placement groups, a power of two [default: chosen by the MDM].
         #[arg(long, value_parser = power_of_two)]
         pgs: Option<u32>,
         /// When a write is acknowledged.
         #[arg(long, value_enum, default_value_t = Policy::Sync)]
         write_policy: Policy,
-        /// Succeed if it exists already.
+        /// Succeed if the pool already exists.
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -67,7 +67,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a pool.
     #[command(after_help = "Example:\n  pflex pool show default -o json")]
     Show {
         #[arg(add = Of::Pools.candidates())]
@@ -75,28 +75,28 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Give one another name.
+    /// Rename a pool.
     #[command(after_help = "Example:\n  pflex pool rename fast faster")]
     Rename {
         #[arg(add = Of::Pools.candidates())]
         name: String,
         new_name: String,
     },
-    /// Give one twice as many placement groups, or four times, and so on, while IO goes on.
+    /// Increase a pool's number of placement groups by a power of two, while IO continues.
     #[command(
-        after_help = "Each group becomes two with the same copies on the same devices, so nothing is copied; later copies even out\n\
-        by themselves. There is no way back. Servers and clients have to be of a version that follows it, and those that are\n\
-        not are named.\n\n\
-        Example:\n  pflex pool set-pgs default 128"
+        after_help = "Each placement group splits into two on the same devices, so no data is copied; replicas are\n\
+                      rebalanced automatically afterwards. A split cannot be undone. All servers and clients must\n\
+                      run a release that supports splits; the error names those that do not.\n\n\
+                      Example:\n  pflex pool set-pgs default 128"
     )]
     SetPgs {
         #[arg(add = Of::Pools.candidates())]
         name: String,
-        /// A power of two, as many as it has or more.
+        /// The new count: a power of two, at least the current count.
         #[arg(value_parser = doubling::count)]
         count: u32,
     },
-    /// Keep more or fewer copies of its data, while IO goes on.
+    /// Change a pool's number of copies, while IO continues.
     #[command(after_help = "Example:\n  pflex pool set-copies default 3 --wait")]
     SetCopies {
         #[arg(add = Of::Pools.candidates())]
@@ -104,11 +104,11 @@ pub(super) enum Verb {
         #[command(flatten)]
         how: copies::Args,
     },
-    /// Move copies so that each device holds its share. By itself that is done while the setting rebalance.auto is 1.
+    /// Move replicas so that each device holds its fair share. Automatic while the setting rebalance.auto is 1.
     #[command(
-        after_help = "A few groups move at a time (setting rebalance.groups_per_device), and none ever has fewer copies than\n\
-        before. `pflex rebuild list` shows how far it is.\n\n\
-        Example:\n  pflex pool rebalance default --dry-run\n  pflex pool rebalance default --wait"
+        after_help = "A few placement groups move at a time (setting rebalance.groups_per_device), and redundancy\n\
+                      is never reduced. `pflex rebuild list` shows the progress.\n\n\
+                      Example:\n  pflex pool rebalance default --dry-run\n  pflex pool rebalance default --wait"
     )]
     Rebalance {
         #[arg(add = Of::Pools.candidates())]
@@ -116,19 +116,19 @@ pub(super) enum Verb {
         #[command(flatten)]
         how: rebalance::Args,
     },
-    /// Read every chunk on every copy now and compare the copies; what cannot be read comes from another copy.
+    /// Start a scrub: read and compare all replicas, and repair unreadable data from another replica.
     ///
-    /// It goes on in the background, as fast as the setting scrub.rate_mib_s says; without a command it begins by itself
-    /// each scrub.interval_s. `pflex pool show` has its progress and what the last one found.
+    /// The scrub runs in the background at the rate set by scrub.rate_mib_s. Scrubs also start automatically every
+    /// scrub.interval_s. `pflex pool show` shows the progress and the last result.
     #[command(after_help = "Example:\n  pflex pool scrub default --wait")]
     Scrub {
         #[arg(add = Of::Pools.candidates())]
         name: String,
-        /// Until it is over; fails when there is data that no copy can read.
+        /// Wait until the scrub ends; fail if some data is unreadable on every replica.
         #[arg(long)]
         wait: bool,
     },
-    /// Remove one without volumes.
+    /// Delete a pool that has no volumes.
     #[command(after_help = "Example:\n  pflex pool delete fast --yes")]
     Delete {
         #[arg(add = Of::Pools.candidates())]
@@ -141,7 +141,7 @@ pub(super) enum Verb {
 pub(super) fn power_of_two(text: &str) -> Result<u32, String> {
     match text.parse::<u32>() {
         Ok(count) if count.is_power_of_two() => Ok(count),
-        _ => Err("a number of placement groups is a power of two, like 64 or 256".to_owned()),
+        _ => Err("the number of placement groups must be a power of two, like 64 or 256".to_owned()),
     }
 }
 
@@ -229,7 +229,7 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
         .column("pgs_degraded", "DEGRADED", row.pgs_degraded)
         .column("pgs_unavailable", "UNAVAILABLE", row.pgs_unavailable)
         .wide("pgs_unassigned", "UNASSIGNED", row.pgs_unassigned)
-        .wide("devices_to_follow", "TO FOLLOW", row.devices_to_follow);
+        .wide("devices_to_follow", "DEVICES TO SPLIT", row.devices_to_follow);
     scrub::columns(record, row.scrub.as_ref())
 }
 

@@ -1,4 +1,4 @@
-//! `pflex pool rebalance`: copies move so that each device holds its share; or which would.
+//! `pflex pool rebalance`: moves replicas so that each device holds its fair share, or shows the plan.
 
 use std::time::{Duration, Instant};
 
@@ -16,20 +16,19 @@ use crate::{
     units::{format_duration, format_size},
 };
 
-/// With `--wait`: a large pool takes long.
+/// Default timeout of `--wait`: a large pool takes hours.
 const LONG: Duration = Duration::from_secs(24 * 3_600);
-/// Between two looks.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
-    /// Only say what would move.
+    /// Show the planned moves without starting them.
     #[arg(long)]
     dry_run: bool,
-    /// Wait until it is done [default limit: 24h].
+    /// Wait until the rebalance ends [default limit: 24h].
     #[arg(long, conflicts_with_all = ["dry_run", "cancel"])]
     wait: bool,
-    /// End it: copies that have not moved stay.
+    /// Cancel the rebalance. Replicas that have not moved yet stay in place.
     #[arg(long, conflicts_with = "dry_run")]
     cancel: bool,
 }
@@ -39,15 +38,15 @@ pub(super) async fn run(tool: &Tool, session: &Session, pool: &str, args: &Args)
     let request = RebalanceRequest { request: None, pool: pool.to_owned(), cancel: args.cancel };
     let start = async |session: &Session| change!(session, &what, TopologyClient.rebalance(request));
     if args.dry_run {
-        // The plan first: a monitor may see it, though not start it.
+        // Print the plan first: the monitor role may see it, but fails the check that follows.
         dry_run(tool, session, &what, pool).await?;
         return confirm::dry_run(session, start).await;
     }
     let moves = start(session).await?.moves;
     match moves {
-        _ if args.cancel => eprintln!("pool {pool} is not rebalanced any more"),
-        0 => eprintln!("pool {pool}: every device holds its share; nothing is to move"),
-        _ => eprintln!("pool {pool}: {moves} copies are to move; `pflex rebuild list` shows how far it is"),
+        _ if args.cancel => eprintln!("cancelled the rebalance of pool {pool}"),
+        0 => eprintln!("pool {pool} is balanced; nothing to move"),
+        _ => eprintln!("pool {pool}: moving {moves} replicas; follow the progress with `pflex rebuild list`"),
     }
     if !args.wait {
         return Ok(());
@@ -61,10 +60,13 @@ pub(super) async fn run(tool: &Tool, session: &Session, pool: &str, args: &Args)
         let Some(row) = rows.iter().find(|row| row.kind == "rebalance") else { return Ok(()) };
         if Instant::now() >= deadline {
             let waits = row.waits_for.join("; ");
-            let why = format!("{what}: after {} {} groups are left; {waits}", format_duration(limit), row.groups_left);
-            return Err(
-                Failure::new(Exit::TimedOut, why).remedy("it goes on; `pflex rebuild list` shows how far it is")
+            let why = format!(
+                "{what}: timed out after {} with {} PGs left; {waits}",
+                format_duration(limit),
+                row.groups_left
             );
+            return Err(Failure::new(Exit::TimedOut, why)
+                .remedy("the rebalance continues; follow it with `pflex rebuild list`"));
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -98,7 +100,7 @@ fn pg(step: &pflex_proto::pb::CopyMove) -> String {
     format!("{}.{}", pg.pool_id, pg.index)
 }
 
-/// What a person wants to know before the list of moves.
+/// Summarizes a plan: how much data moves, and the imbalance before and after.
 fn summary(plan: &PlanRebalanceReply, devices: &Names) -> Vec<String> {
     let percent = |permille: u32| format!("{}.{} %", permille / 10, permille % 10);
     let amount = match plan.bytes_per_copy {
@@ -106,21 +108,16 @@ fn summary(plan: &PlanRebalanceReply, devices: &Names) -> Vec<String> {
         None => String::new(),
     };
     let mut lines = vec![
+        format!("{} of {} replicas would move{amount}; the minimum is {}", plan.moves.len(), plan.copies, plan.least),
         format!(
-            "{} of {} copies would move{amount}; the least possible is {}",
-            plan.moves.len(),
-            plan.copies,
-            plan.least
-        ),
-        format!(
-            "the device furthest from its share is off by {} now and by {} afterwards",
+            "the largest deviation of a device from its fair share is {} now and {} afterwards",
             percent(plan.imbalance_before_permille),
             percent(plan.imbalance_after_permille)
         ),
     ];
     if !plan.out_of_service_device_ids.is_empty() {
         let names: Vec<String> = plan.out_of_service_device_ids.iter().map(|id| devices.of(*id)).collect();
-        lines.push(format!("out of service, so the plan takes them for gone: {}", names.join(", ")));
+        lines.push(format!("the plan excludes devices that are down: {}", names.join(", ")));
     }
     lines
 }
@@ -141,7 +138,7 @@ fn record(pool: &str, plan: &PlanRebalanceReply, devices: &Names) -> Record {
         .column("pool", "POOL", pool)
         .column("revision", "REVISION", plan.revision)
         .column("moves_total", "MOVES", plan.moves.len())
-        .column("least_moves", "LEAST", plan.least)
+        .column("least_moves", "MIN", plan.least)
         .column("copies", "COPIES", plan.copies)
         .column("moved_bytes", "BYTES", moved.map_or(Value::Null, Value::Bytes))
         .column("imbalance_before_permille", "IMBALANCE", plan.imbalance_before_permille)
@@ -167,10 +164,13 @@ mod tests {
             ..PlanRebalanceReply::default()
         };
         let lines = summary(&plan, &Names::default());
-        assert_eq!(lines[0], "3 of 16 copies would move, about 3 MiB; the least possible is 3");
-        assert_eq!(lines[1], "the device furthest from its share is off by 100.0 % now and by 6.7 % afterwards");
-        assert!(lines[2].ends_with("gone: #4"), "{lines:?}");
+        assert_eq!(lines[0], "3 of 16 replicas would move, about 3 MiB; the minimum is 3");
+        assert_eq!(
+            lines[1],
+            "the largest deviation of a device from its fair share is 100.0 % now and 6.7 % afterwards"
+        );
+        assert!(lines[2].ends_with("down: #4"), "{lines:?}");
         let unknown = summary(&PlanRebalanceReply { bytes_per_copy: None, ..plan }, &Names::default());
-        assert_eq!(unknown[0], "3 of 16 copies would move; the least possible is 3");
+        assert_eq!(unknown[0], "3 of 16 replicas would move; the minimum is 3");
     }
 }

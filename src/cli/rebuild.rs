@@ -1,4 +1,5 @@
-//! `pflex rebuild`: how far the copies that pools lack are filled again. Opened and finished by the MDMs themselves.
+//! `pflex rebuild`: shows and throttles the rebuild of missing replicas. The MDMs start and finish rebuilds
+//! automatically.
 
 use clap::{Subcommand, ValueEnum};
 use pflex_proto::{
@@ -28,64 +29,65 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// List the rebuilds, drains and rebalances of each pool, the oldest first: those that are not done, and the last ones
-    /// that are.
-    #[command(
-        after_help = "A rebuild begins when a placement group lacks a copy: a server was lost, came back without its newest\n\
-        writes, or a device was emptied. It waits while no such copy can be filled, and is done when all groups of\n\
-        the pool are whole. Bytes are counted by the leader from what it heard last, and are the most there can be.\n\n\
-        Example:\n  pflex rebuild list --pool default --watch"
-    )]
+    /// List running and recently finished rebuilds, drains and rebalances, oldest first.
+    #[command(after_help = "A rebuild starts when a placement group lacks an in-sync replica: a server went down or\n\
+                      returned without the latest writes, or a device was erased. It waits while no replica can be\n\
+                      resynced, and ends when all placement groups of the pool are active. Byte counts are upper\n\
+                      bounds, based on the latest reports to the leader.\n\n\
+                      Example:\n  pflex rebuild list --pool default --watch")]
     List {
-        /// Only of this pool.
+        /// Only this pool.
         #[arg(long, add = Of::Pools.candidates())]
         pool: Option<String>,
-        /// Only those that are not done.
+        /// Only unfinished rebuilds.
         #[arg(long)]
         unfinished: bool,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Copy nothing any more to copies that are not whole, until `resume`. What is missing stays missing.
+    /// Pause all resyncs until `resume`. Degraded placement groups stay degraded.
     #[command(after_help = "Example:\n  pflex rebuild pause --pool default")]
     Pause {
-        /// Only of this pool [default: all].
+        /// Only this pool [default: all].
         #[arg(long, add = Of::Pools.candidates())]
         pool: Option<String>,
     },
-    /// Go on after `pause`.
+    /// Resume paused rebuilds.
     #[command(after_help = "Example:\n  pflex rebuild resume")]
     Resume {
-        /// Only of this pool [default: all].
+        /// Only this pool [default: all].
         #[arg(long, add = Of::Pools.candidates())]
         pool: Option<String>,
     },
-    /// Show or change what filling copies may take from applications, and the space that is kept for it.
+    /// Show or change the rate limits of rebuilds and the spare capacity reserved for them.
     #[command(
-        after_help = "The limits are for each device that fills copies of others. They always hold with `limit`, and with\n\
-        `favor-app-io` while clients use the device. What is not given stays as it is.\n\n\
-        Examples:\n  pflex rebuild policy\n  pflex rebuild policy limit --rate 100MiB --concurrency 4 --pool default"
+        after_help = "The limits apply to each device that is the source of a resync: always with `limit`, and\n\
+                      with `favor-app-io` only while clients have IO on the device. Omitted options keep their\n\
+                      values.\n\n\
+                      Examples:\n  \
+                      pflex rebuild policy\n  \
+                      pflex rebuild policy limit --rate 100MiB --concurrency 4 --pool default"
     )]
     Policy {
-        /// When the limits hold.
+        /// When the limits apply.
         mode: Option<Mode>,
         /// Bytes per second, like 100MB/s; 0 is no limit.
         #[arg(long, value_parser = parse_rate)]
         rate: Option<u64>,
-        /// Chunks of 1 MiB at once.
+        /// Maximum number of 1 MiB chunks in flight.
         #[arg(long)]
         concurrency: Option<u32>,
-        /// Space of each device, in percent, that clients do not get: for copies that lose their place.
+        /// Percentage of each device that is reserved for rebuilds and unavailable to clients.
         #[arg(long, value_name = "PERCENT")]
         spare: Option<u32>,
-        /// Only of this pool [default: all].
+        /// Only this pool [default: all].
         #[arg(long, add = Of::Pools.candidates())]
         pool: Option<String>,
     },
-    /// Show one: the newest of a pool, or the one of this number.
+    /// Show a pool's latest rebuild, or the rebuild with the given id.
     #[command(after_help = "Example:\n  pflex rebuild show default")]
     Show {
-        /// The pool, or the number of a rebuild.
+        /// A pool name or a rebuild id.
         #[arg(value_name = "POOL-OR-NUMBER", add = Of::Pools.candidates())]
         which: String,
         #[command(flatten)]
@@ -93,14 +95,14 @@ pub(super) enum Verb {
     },
 }
 
-/// When the limits of a policy hold.
+/// When a policy's limits apply.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// Never: as fast as it goes, though a device that applications use copies four chunks at a time at most.
+    /// Never, except that a device with client IO copies at most four chunks at a time.
     Unlimited,
     /// Always.
     Limit,
-    /// While applications use the device.
+    /// While clients have IO on the device.
     FavorAppIo,
 }
 
@@ -154,8 +156,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             view.show(tool, async || {
                 let rows = fetch(&session, view.freshness(), String::new(), false).await?;
                 find(&rows, &which).map(|row| Document::One(record(row))).ok_or_else(|| {
-                    Failure::new(Exit::NotFound, format!("rebuild {which}: there is none of this pool or number"))
-                        .remedy("`pflex rebuild list` shows those there are")
+                    Failure::new(Exit::NotFound, format!("rebuild {which}: no rebuild has this pool name or id"))
+                        .remedy("see `pflex rebuild list`")
                 })
             })
             .await
@@ -204,7 +206,7 @@ fn policy_record(pool: &Pool) -> Record {
         .column("paused", "PAUSED", policy.paused)
 }
 
-/// A pool of that name goes first: numbers of rebuilds are no names that anybody chose.
+/// Finds a pool's latest rebuild, or a rebuild by id. A numeric pool name takes precedence over an id.
 fn find<'a>(rows: &'a [RebuildRow], which: &str) -> Option<&'a RebuildRow> {
     let newest = rows.iter().rev().find(|row| row.pool == which);
     newest.or_else(|| rows.iter().find(|row| Some(row.id) == which.parse().ok()))
@@ -219,7 +221,7 @@ fn record(row: &RebuildRow) -> Record {
         .column("pool", "POOL", &row.pool)
         .column("kind", "KIND", &row.kind)
         .column("state", "STATE", &row.state)
-        .column("progress", "GROUPS DONE", format!("{} of {total}", row.groups_done))
+        .column("progress", "PGS DONE", format!("{} of {total}", row.groups_done))
         .hidden("groups_done", row.groups_done)
         .hidden("groups_left", row.groups_left)
         .hidden("copies_left", row.copies_left)
@@ -229,12 +231,12 @@ fn record(row: &RebuildRow) -> Record {
         .column("eta", "ETA", row.eta_ms.map_or_else(String::new, |ms| format!("about {}", age(ms))))
         .hidden("eta_ms", row.eta_ms)
         .column("waits_for", "WAITS FOR", row.waits_for.clone())
-        .column("took", "TOOK", age(row.duration_ms))
+        .column("took", "DURATION", age(row.duration_ms))
         .hidden("duration_ms", row.duration_ms)
         .detail("why", "WHY", &row.why)
-        .detail("opened_at", "BEGAN", time(row.opened_at_ms))
+        .detail("opened_at", "STARTED", time(row.opened_at_ms))
         .detail("finished_at", "DONE", time(row.finished_at_ms))
-        .wide("opened_revision", "BEGAN AT", row.opened_revision)
+        .wide("opened_revision", "START REVISION", row.opened_revision)
         .hidden("finished_revision", Some(row.finished_revision).filter(|revision| *revision > 0))
 }
 
@@ -267,13 +269,13 @@ mod tests {
     #[test]
     fn a_table_is_short_and_data_has_numbers() {
         let mut row = row(7, "default");
-        row.waits_for = vec!["sds3 is DOWN".into()];
+        row.waits_for = vec!["sds3 is down".into()];
         row.bytes_per_second = Some(3 << 20);
         row.bytes_left = Some(30 << 20);
         row.eta_ms = Some(10_000);
         row.duration_ms = 61_000;
         let table = render(&Document::List("rebuilds", vec![record(&row)]), Format::Table);
-        for part in ["running", "12 of 40", "30 MiB", "3 MiB/s", "about 10 s", "sds3 is DOWN", "61 s"] {
+        for part in ["running", "12 of 40", "30 MiB", "3 MiB/s", "about 10 s", "sds3 is down", "61 s"] {
             assert!(table.contains(part), "no {part:?} in {table}");
         }
         let json = render(&Document::One(record(&row)), Format::Json);

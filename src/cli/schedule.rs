@@ -1,4 +1,4 @@
-//! `pflex schedule`: snapshots that the cluster takes, and deletes again, by itself.
+//! `pflex schedule`: manages schedules by which the cluster takes and expires snapshots automatically.
 
 use std::io::{self, IsTerminal as _};
 
@@ -39,29 +39,29 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Make a schedule. `schedule assign` puts volumes on it.
+    /// Create a snapshot schedule. Add volumes to it with `schedule assign`.
     #[command(after_help = "Examples:\n  pflex schedule create hourly --every 1h --keep 24,7,4\n  \
                             pflex schedule create nightly --at 02:30 --on mon-fri --timezone Europe/Berlin --keep 10")]
     Create {
         name: String,
-        /// Whole minutes, like 15m, 1h or 1d [default with --at or --on: 1d].
+        /// Interval in whole minutes, like 15m, 1h or 1d [default with --at or --on: 1d].
         #[arg(long, value_name = "TIME", value_parser = parse_minutes, required_unless_present_any = ["at", "on"])]
         every: Option<u32>,
         #[command(flatten)]
         calendar: CalendarArgs,
-        /// How many snapshots stay, by level. With 24,7 every 24th is of the second level, and 7 of those stay.
+        /// Snapshots to keep per retention level. With 24,7, every 24th moves to the second level, which keeps 7.
         #[arg(long, required = true, value_delimiter = ',', value_name = "N,...")]
         keep: Vec<u32>,
-        /// Succeed if it exists already with these properties.
+        /// Succeed if the schedule already exists with these properties.
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Change its interval, time or retention. If snapshots would be deleted for that, it lists them, and asks at a terminal.
+    /// Change a schedule's interval, time or retention. Lists any snapshots that this deletes, and asks at a terminal.
     #[command(after_help = "Example:\n  pflex schedule set hourly --keep 48")]
     Set {
         #[arg(add = Of::Schedules.candidates())]
         name: String,
-        /// Whole minutes, like 15m, 1h or 1d.
+        /// Interval in whole minutes, like 15m, 1h or 1d.
         #[arg(long, value_name = "TIME", value_parser = parse_minutes)]
         #[arg(required_unless_present_any = ["keep", "at", "on", "timezone", "any_time"])]
         every: Option<u32>,
@@ -70,7 +70,7 @@ pub(super) enum Verb {
         /// Remove its time of day, weekdays and time zone.
         #[arg(long, conflicts_with_all = ["at", "on", "timezone"])]
         any_time: bool,
-        /// How many snapshots stay, by level.
+        /// Snapshots to keep per retention level.
         #[arg(long, value_delimiter = ',', value_name = "N,...")]
         keep: Option<Vec<u32>>,
         #[command(flatten)]
@@ -82,7 +82,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a schedule.
     #[command(after_help = "Example:\n  pflex schedule show hourly")]
     Show {
         #[arg(add = Of::Schedules.candidates())]
@@ -90,7 +90,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Put volumes on a schedule, in place of any other. All its volumes are taken at one point in time.
+    /// Assign volumes to a schedule, replacing their current one. All its volumes are snapshotted at the same instant.
     #[command(after_help = "Example:\n  pflex schedule assign hourly db wal")]
     Assign {
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new(), add = Of::Schedules.candidates())]
@@ -98,13 +98,13 @@ pub(super) enum Verb {
         #[arg(required = true, add = Of::Volumes.candidates())]
         volumes: Vec<String>,
     },
-    /// Take volumes off their schedule. Their snapshots stay.
+    /// Remove volumes from their schedule. Their snapshots are kept.
     #[command(after_help = "Example:\n  pflex schedule unassign db")]
     Unassign {
         #[arg(required = true, add = Of::Volumes.candidates())]
         volumes: Vec<String>,
     },
-    /// Remove one. Its snapshots stay.
+    /// Delete a schedule. Its snapshots are kept.
     #[command(after_help = "Example:\n  pflex schedule delete hourly --yes")]
     Delete {
         #[arg(add = Of::Schedules.candidates())]
@@ -116,7 +116,7 @@ pub(super) enum Verb {
 
 #[derive(clap::Args, Debug)]
 pub(super) struct CalendarArgs {
-    /// The time of day. Shorter intervals count from it.
+    /// The time of day. Intervals shorter than a day are aligned to it.
     #[arg(long, value_name = "HH:MM")]
     at: Option<String>,
     /// Only on these weekdays, like sun, mon,thu or mon-fri.
@@ -128,7 +128,7 @@ pub(super) struct CalendarArgs {
 }
 
 impl CalendarArgs {
-    /// `old` with the parts that were given, spelled as the MDM spells them; none if no part was given.
+    /// Overlays the given options on `old` and normalizes the result as the MDM does. `None` if no option was given.
     fn over(self, old: Option<Calendar>) -> Result<Option<Calendar>, Failure> {
         let (Self { at, on, timezone }, old) = (self, old.unwrap_or_default());
         if at.is_none() && on.is_none() && timezone.is_none() {
@@ -207,7 +207,7 @@ async fn set(
             if let more @ 1.. = count.saturating_sub(deleted_snapshots.len() as u64) {
                 eprintln!("  and {more} more");
             }
-            // Scripts have always been able to lower the retention. They get the list, and go on.
+            // For compatibility, scripts may lower the retention without `--yes`; they only get the list.
             args.yes |= !(io::stdin().is_terminal() && io::stderr().is_terminal());
             format!("{what} and delete {count} of its snapshots")
         }
@@ -225,7 +225,8 @@ async fn set(
     Ok(confirmed(session, args, &action, &now.name, set).await?.is_some())
 }
 
-/// None from an MDM of release 0.3.0. As leader it would silently drop a calendar, so a request with one is refused here.
+/// Returns `None` from an MDM of release 0.3.0. Such a leader would silently drop a calendar, so a request with one is
+/// refused here.
 async fn preview(
     session: &Session,
     what: &str,
@@ -302,5 +303,5 @@ fn record(schedule: Schedule) -> Record {
 fn parse_minutes(text: &str) -> Result<u32, String> {
     let ms = parse_duration(text)?.as_millis();
     let minutes = u32::try_from(ms / 60_000).ok().filter(|_| ms.is_multiple_of(60_000));
-    minutes.ok_or_else(|| "an interval is whole minutes, like 15m, 1h or 1d".to_owned())
+    minutes.ok_or_else(|| "the interval must be whole minutes, like 15m, 1h or 1d".to_owned())
 }

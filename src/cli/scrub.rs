@@ -1,4 +1,4 @@
-//! `pflex pool scrub`: every chunk of a pool is read on every copy, and the copies are compared.
+//! `pflex pool scrub`: reads every chunk of a pool on every replica and compares the replicas.
 
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,11 @@ use crate::{
     units::format_duration,
 };
 
-/// With `--wait`: a pool that is not small takes days at the usual rate, so who waits knows that it is.
+/// Default timeout of `--wait`. It suits small pools; a large one takes days at the default rate.
 const LONG: Duration = Duration::from_secs(3600);
-/// Between two looks.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Starts one, or with `wait` joins the one that is under way and returns when it is over.
+/// Starts a scrub. With `wait`, waits for it to end, or for the one that is already running.
 pub(super) async fn run(tool: &Tool, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
     let what = format!("scrub pool {name}");
     let request = StartScrubRequest { request: None, pool: name.to_owned() };
@@ -42,23 +41,21 @@ pub(super) async fn run(tool: &Tool, session: &Session, name: &str, wait: bool) 
                 0 => Ok(()),
                 chunks => Err(Failure::new(
                     Exit::Failed,
-                    format!("{what}: it is over, and {chunks} chunks have data that no copy can read"),
+                    format!("{what}: the scrub found {chunks} chunks that are unreadable on every replica"),
                 )
-                .remedy(
-                    "`pflex event list` and the logs of the servers name them; write that data again from a backup",
-                )),
+                .remedy("find them in `pflex event list` and the server logs, and restore that data from a backup")),
             };
         }
         if Instant::now() >= deadline {
             let limit = format_duration(tool.options.timeout.unwrap_or(LONG));
-            return Err(Failure::new(Exit::TimedOut, format!("{what}: it still goes on after {limit}"))
-                .remedy("`pflex pool show` has its progress; the setting scrub.rate_mib_s makes it faster"));
+            return Err(Failure::new(Exit::TimedOut, format!("{what}: still running after {limit}"))
+                .remedy("`pflex pool show` shows the progress; raise the setting scrub.rate_mib_s to speed it up"));
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// What a pool's record says of its last scrub.
+/// Adds the fields of a pool's latest scrub to its record.
 pub(super) fn columns(record: Record, scrub: Option<&PoolScrub>) -> Record {
     let state = match scrub {
         None => "never",
@@ -70,10 +67,10 @@ pub(super) fn columns(record: Record, scrub: Option<&PoolScrub>) -> Record {
     record
         .wide("scrub", "SCRUB", state)
         .detail("scrub_pass", "SCRUB PASS", count(|scrub| scrub.pass))
-        .detail("scrub_started_at", "SCRUB BEGAN", time(scrub.map(|scrub| scrub.started_at_ms)))
+        .detail("scrub_started_at", "SCRUB STARTED", time(scrub.map(|scrub| scrub.started_at_ms)))
         .detail("scrub_ended_at", "SCRUB DONE", time(scrub.and_then(|scrub| scrub.ended_at_ms)))
         .detail("scrubbed_chunks", "CHUNKS COMPARED", count(|scrub| scrub.chunks))
         .detail("scrub_bad_blocks", "BAD BLOCKS FOUND", count(|scrub| scrub.bad_blocks))
-        .detail("scrub_mismatches", "COPIES THAT DIFFERED", count(|scrub| scrub.mismatches))
+        .detail("scrub_mismatches", "REPLICA MISMATCHES", count(|scrub| scrub.mismatches))
         .detail("unreadable_chunks", "UNREADABLE CHUNKS", count(|scrub| scrub.unreadable_chunks))
 }

@@ -1,4 +1,4 @@
-//! `pflex sdc`: storage clients as objects; with `--config` and no verb, the client itself.
+//! `pflex sdc`: manages storage clients; with `--config` and no verb, runs the client daemon.
 
 use std::time::Instant;
 
@@ -23,7 +23,7 @@ use crate::{
     confirm::ConfirmArgs,
     daemon::SdcArgs,
     error::Failure,
-    output::Record,
+    output::{Record, Value},
 };
 
 #[derive(clap::Args, Debug)]
@@ -45,7 +45,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a storage client.
     #[command(after_help = "Example:\n  pflex sdc show sdc1")]
     Show {
         #[arg(add = Of::Clients.candidates())]
@@ -53,52 +53,52 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show what volumes do at their clients now, and what their limits hold back. Asked of the storage clients themselves.
+    /// Show live IO statistics and throttling of mapped volumes, as reported by their clients.
     #[command(
-        after_help = "Rates are of the last ten seconds; all else is since the client started. A latency is what the \
-        application sees, with the time that a limit held it back, in microseconds.\n\n\
-        Example:\n  pflex sdc stats sdc1 -o wide --watch"
+        after_help = "Rates cover the last ten seconds; all other figures are since the client started. Latencies\n\
+                      are in microseconds, as seen by the application, including time spent throttled.\n\n\
+                      Example:\n  pflex sdc stats sdc1 -o wide --watch"
     )]
     Stats {
-        /// Only of this client.
+        /// Only this client.
         #[arg(add = Of::Clients.candidates())]
         name: Option<String>,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Admit a storage client of this name; its process registers itself when it runs.
+    /// Add a storage client by name. Its process registers when it starts.
     #[command(after_help = "Example:\n  pflex sdc add sdc2")]
     Add {
         name: String,
-        /// Succeed if it exists already.
+        /// Succeed if the client already exists.
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Let one use what is mapped to it. New ones need it where `sdc.approval` is 1 (`pflex settings`).
+    /// Allow a client to use its mapped volumes. New clients need approval if the setting `sdc.approval` is 1.
     #[command(after_help = "Example:\n  pflex sdc approve sdc2")]
     Approve {
         #[arg(add = Of::Clients.candidates())]
         name: String,
     },
-    /// Take the approval of one back: its IO ends, on all volumes, before this returns. Its mappings stay.
+    /// Revoke a client's approval. Its IO on all volumes stops before this returns; its mappings are kept.
     ///
-    /// Waits longer than --timeout for servers that cannot be reached only with --wait, as `volume unmap` does.
+    /// As with `volume unmap`, waiting longer than --timeout for unreachable servers requires --wait.
     #[command(after_help = "Example:\n  pflex sdc revoke sdc2")]
     Revoke {
         #[arg(add = Of::Clients.candidates())]
         name: String,
-        /// Wait to the end, whatever --timeout says.
+        /// Wait until the revocation is complete, regardless of --timeout.
         #[arg(long)]
         wait: bool,
     },
-    /// Give one another name. It answers to the old one too until its process registers under the new one.
+    /// Rename a storage client. The old name stays valid until its process registers under the new one.
     #[command(after_help = "Example:\n  pflex sdc rename sdc2 web1")]
     Rename {
         #[arg(add = Of::Clients.candidates())]
         name: String,
         new_name: String,
     },
-    /// Remove a storage client without mapped volumes.
+    /// Remove a storage client that has no mapped volumes.
     #[command(after_help = "Example:\n  pflex sdc remove sdc2 --yes")]
     Remove {
         #[arg(add = Of::Clients.candidates())]
@@ -115,18 +115,18 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Show { name, view } => object::show::<Clients>(tool, &session, &name, &view).await,
         Verb::Stats { name, view } => sdc_stats::show(tool, &session, name, &view).await,
         Verb::Add { name, if_not_exists } => {
-            let what = format!("add SDC {name}");
+            let what = format!("add client {name}");
             let request = CreateSdcRequest { request: None, name: name.clone(), if_not_exists };
             change!(session, &what, AdminClient.create_sdc(request))?;
             object::print::<Clients>(tool, &session, &name).await
         }
         Verb::Approve { name } => {
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: true };
-            change!(session, &format!("approve SDC {name}"), AdminClient.approve_sdc(request))?;
+            change!(session, &format!("approve client {name}"), AdminClient.approve_sdc(request))?;
             object::print::<Clients>(tool, &session, &name).await
         }
         Verb::Revoke { name, wait } => {
-            let (started, what) = (Instant::now(), format!("revoke SDC {name}"));
+            let (started, what) = (Instant::now(), format!("revoke client {name}"));
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: false };
             let reply = change!(session, &what, AdminClient.approve_sdc(request))?;
             revoked(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;
@@ -142,8 +142,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 struct Clients;
 
 impl Kind for Clients {
-    const NOUN: &'static str = "SDC";
-    const NOUNS: &'static str = "SDCs";
+    const NOUN: &'static str = "client";
+    const NOUNS: &'static str = "clients";
     const COMMAND: &'static str = "sdc";
     const REMOVE: (&'static str, &'static str) = ("remove", "removed");
 
@@ -169,7 +169,7 @@ fn record(row: &SdcRow) -> Record {
     let record = Record::new(&sdc.name)
         .column("name", "NAME", &sdc.name)
         .wide("id", "ID", sdc.id)
-        .column("status", "STATUS", &row.status)
+        .column("status", "STATUS", Value::state(&row.status))
         .column("approved", "APPROVED", sdc.approved)
         .column("nbd_address", "NBD", addresses.nbd)
         .wide("control_address", "CONTROL", addresses.control)

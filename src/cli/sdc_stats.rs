@@ -1,4 +1,4 @@
-//! `pflex sdc stats`: what the storage clients themselves say of the volumes mapped to them, at their management ports.
+//! `pflex sdc stats`: live statistics of mapped volumes, fetched from each client's management port.
 
 use std::time::Duration;
 
@@ -18,21 +18,20 @@ use crate::{
     units::format_size,
 };
 
-/// For a client to say what it serves.
 const PROBE: Duration = Duration::from_millis(500);
 
 pub(super) async fn show(tool: &Tool, session: &Session, sdc: Option<String>, view: &ViewArgs) -> Result<(), Failure> {
     view.show(tool, async || {
         let fresh = view.freshness();
         let request = sdc.as_ref().map_or_else(|| all(fresh), |name| one(fresh, name));
-        let rows = ask!(session, "list SDCs", fresh, AdminClient.list_sdcs(request))?.sdcs;
+        let rows = ask!(session, "list clients", fresh, AdminClient.list_sdcs(request))?.sdcs;
         let answers = futures::future::join_all(rows.iter().map(of_client)).await;
         Ok(Document::List("mappings", answers.into_iter().flatten().collect()))
     })
     .await
 }
 
-/// How many NBD connections have a volume open in a client; none if the client does not answer or does not serve it.
+/// The number of NBD connections to a volume on a client; `None` if the client does not answer or does not serve it.
 pub(super) async fn connections(session: &Session, volume: &str, sdc: &str) -> Option<u32> {
     let request = ListRequest { stale: true, name: sdc.to_owned() };
     let reply = ask!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
@@ -45,10 +44,10 @@ pub(super) async fn connections(session: &Session, volume: &str, sdc: &str) -> O
 
 async fn of_client(row: &SdcRow) -> Vec<Record> {
     let Some(sdc) = &row.sdc else { return Vec::new() };
-    let who = format!("sdc {}", sdc.name);
+    let who = format!("client {}", sdc.name);
     let Some(stats) = probe::for_table(&who, sdc.addresses.as_ref(), probe::client).await else { return Vec::new() };
     if stats.resumed {
-        eprintln!("{who}: goes on with the map and tokens it kept; no MDM has answered it yet");
+        eprintln!("{who}: serving from its saved cluster map and tokens; no MDM has answered it yet");
     }
     stats.volumes.iter().map(|volume| record(&sdc.name, volume)).collect()
 }
@@ -56,7 +55,7 @@ async fn of_client(row: &SdcRow) -> Vec<Record> {
 fn record(sdc: &str, volume: &VolumeStats) -> Record {
     let per_second = |bytes: f64| format!("{}/s", format_size(bytes as u64));
     let p = |of: &str, part: f64| quantile(&volume.latencies, of, part).map_or(Value::Null, Value::from);
-    // No limit is null, not 0: a reader must not take it for "nothing allowed".
+    // No limit is printed as null, because 0 could be read as "nothing allowed".
     let limit = |value: u64| Some(value).filter(|value| *value > 0);
     Record::new(&volume.name)
         .column("volume", "VOLUME", &volume.name)
@@ -86,8 +85,8 @@ fn record(sdc: &str, volume: &VolumeStats) -> Record {
             "BYTES/S LIMIT",
             limit(volume.bandwidth_limit).map_or(Value::Null, Value::Bytes),
         )
-        .column("throttled", "HELD BACK", volume.throttled)
-        .wide("throttled_us", "HELD BACK US", volume.throttled_us)
+        .column("throttled", "THROTTLED", volume.throttled)
+        .wide("throttled_us", "THROTTLED US", volume.throttled_us)
         .wide("waiting", "WAITING", volume.waiting)
 }
 

@@ -1,4 +1,4 @@
-//! `pflex sds`: storage servers as objects; with `--config` and no verb, the server itself.
+//! `pflex sds`: manages storage servers; with `--config` and no verb, runs the server daemon.
 
 use clap::Subcommand;
 use pflex_proto::pb::{
@@ -41,7 +41,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a storage server.
     #[command(after_help = "Example:\n  pflex sds show sds1")]
     Show {
         #[arg(add = Of::Servers.candidates())]
@@ -49,28 +49,28 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Admit a storage server of this name; its process registers itself when it runs.
+    /// Add a storage server by name. Its process registers when it starts.
     #[command(after_help = "Example:\n  pflex sds add sds4 --domain default")]
     Add {
         name: String,
         /// The protection domain it belongs to.
         #[arg(long, add = Of::Domains.candidates())]
         domain: String,
-        /// Servers that fail together have one fault set [default: one of its own].
+        /// Its fault set, shared by servers that fail together [default: none; it fails independently].
         #[arg(long, add = Of::FaultSets.candidates())]
         fault_set: Option<String>,
-        /// Succeed if it exists already.
+        /// Succeed if the server already exists.
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Give one another name. It answers to the old one too until its process registers under the new one.
+    /// Rename a storage server. The old name stays valid until its process registers under the new one.
     #[command(after_help = "Example:\n  pflex sds rename sds4 rack2-sds1")]
     Rename {
         #[arg(add = Of::Servers.candidates())]
         name: String,
         new_name: String,
     },
-    /// Take a storage server down for a while and bring it back.
+    /// Enter or exit maintenance mode, for a planned stop of a storage server.
     #[command(
         arg_required_else_help = true,
         after_help = "Example:\n  pflex sds maintenance enter sds1 --wait\n  pflex sds maintenance enter sds1 --protected --wait\n  pflex sds maintenance exit sds1 --wait"
@@ -79,11 +79,12 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: maintenance::Verb,
     },
-    /// Move all copies of a storage server to others, so that it can be taken out for good.
+    /// Move all replicas off a storage server so that it can be removed.
     #[command(
-        after_help = "Refused when the other servers cannot take its copies. It goes on by itself, a few groups at a time, and\n\
-        no group ever has fewer copies than before; the server gets none any more.\n\n\
-        Example:\n  pflex sds drain sds4 --wait\n  pflex sds remove sds4 --yes"
+        after_help = "Refused if the other servers cannot hold its replicas. The drain runs in the background, a\n\
+                      few placement groups at a time, and never reduces redundancy. The server gets no new\n\
+                      replicas.\n\n\
+                      Example:\n  pflex sds drain sds4 --wait\n  pflex sds remove sds4 --yes"
     )]
     Drain {
         #[arg(add = Of::Servers.candidates())]
@@ -91,7 +92,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         how: drain::Args,
     },
-    /// Remove a storage server that holds no data that is needed: one without devices, or drained and empty.
+    /// Remove a storage server that has no devices or has been drained.
     #[command(after_help = "Example:\n  pflex sds remove sds4 --yes")]
     Remove {
         #[arg(add = Of::Servers.candidates())]
@@ -107,7 +108,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::List { view } => object::list::<Servers>(tool, &session, &view).await,
         Verb::Show { name, view } => object::show::<Servers>(tool, &session, &name, &view).await,
         Verb::Add { name, domain, fault_set, if_not_exists } => {
-            let what = format!("add SDS {name}");
+            let what = format!("add server {name}");
             let fault_set = fault_set.unwrap_or_default();
             let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
             change!(session, &what, AdminClient.create_sds(request))?;
@@ -131,11 +132,11 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 struct Servers;
 
 impl Kind for Servers {
-    const NOUN: &'static str = "SDS";
-    const NOUNS: &'static str = "SDSs";
+    const NOUN: &'static str = "server";
+    const NOUNS: &'static str = "servers";
     const COMMAND: &'static str = "sds";
     const REMOVE: (&'static str, &'static str) = ("remove", "removed");
-    const LOSS: &'static str = " and its copies";
+    const LOSS: &'static str = " and its replicas";
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
@@ -155,13 +156,13 @@ impl Kind for Servers {
     }
 }
 
-/// The devices that it does not use as they are, and why.
+/// Describes each device that the server refuses to use, with the reason.
 fn refused(row: &SdsRow) -> Vec<String> {
     let refused = row.devices.iter().filter(|device| !device.refused.is_empty());
     refused.map(|device| format!("device {} ({}): {}", device.id, device.path, device.refused)).collect()
 }
 
-/// Whether all its devices are being emptied.
+/// Whether all devices of the server are draining.
 fn drains(row: &SdsRow) -> bool {
     !row.devices.is_empty() && row.devices.iter().all(|device| device.draining_since_ms.is_some())
 }
@@ -172,7 +173,7 @@ fn record(row: &SdsRow, domains: &Names, sets: &Names) -> Record {
     let record = Record::new(&sds.name)
         .column("name", "NAME", &sds.name)
         .wide("id", "ID", sds.id)
-        .column("status", "STATUS", &row.status)
+        .column("status", "STATUS", Value::state(&row.status))
         .column("domain", "DOMAIN", domains.of(sds.domain_id))
         .wide("fault_set", "FAULT SET", Some(sds.fault_set_id).filter(|id| *id != 0).map(|id| sets.of(id)))
         .hidden("fault_set_id", sds.fault_set_id)
@@ -193,6 +194,6 @@ fn record(row: &SdsRow, domains: &Names, sets: &Names) -> Record {
         .detail("refused", "REFUSED", refused(row))
         .column("pgs_primary", "PRIMARY", row.pgs_primary)
         .column("pgs_in_sync", "IN SYNC", row.pgs_in_sync)
-        .column("pgs_joining", "JOINING", row.pgs_joining);
+        .column("pgs_joining", "RESYNCING", row.pgs_joining);
     vitals::columns(record, &row.component.clone().unwrap_or_default())
 }

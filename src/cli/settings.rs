@@ -1,4 +1,4 @@
-//! `pflex settings`: numbers an operator may tune while the cluster runs.
+//! `pflex settings`: numeric settings that can be changed while the cluster runs.
 
 use clap::Subcommand;
 use pflex_common::input::{SettingValue, parse_setting};
@@ -25,19 +25,19 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// List the settings, their defaults and bounds.
+    /// List the settings with their defaults and allowed ranges.
     #[command(after_help = "Example:\n  pflex settings list -o wide")]
     List {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Set some, all or none of them. A bare number is in the unit that ends the key; times and rates may have their own.
+    /// Change settings atomically. A bare number is in the unit of the key's suffix; times and rates accept units.
     #[command(after_help = "Example:\n  pflex settings set liveness.silence_ms=5000 rebuild.delay_ms=30min")]
     Set {
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
         settings: Vec<SettingChange>,
     },
-    /// Give some their defaults back.
+    /// Reset settings to their defaults.
     #[command(after_help = "Example:\n  pflex settings reset liveness.silence_ms")]
     Reset {
         #[arg(required = true, value_name = "KEY")]
@@ -46,7 +46,7 @@ pub(super) enum Verb {
 }
 
 fn assignment(text: &str) -> Result<SettingChange, String> {
-    let (key, value) = text.split_once('=').ok_or("say KEY=VALUE, like liveness.silence_ms=5000")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, like liveness.silence_ms=5000")?;
     let SettingValue { value, note } = parse_setting(key, value)?;
     print_note(note);
     Ok(SettingChange { key: key.to_owned(), value, to_default: false })
@@ -80,7 +80,7 @@ fn record(row: &SettingRow) -> Record {
         .column("key", "SETTING", &row.key)
         .column("value", "VALUE", row.value)
         .column("default", "DEFAULT", row.default_value)
-        .wide("least", "LEAST", row.least)
-        .wide("most", "MOST", row.most)
-        .column("what", "WHAT", &row.what)
+        .wide("least", "MIN", row.least)
+        .wide("most", "MAX", row.most)
+        .column("what", "DESCRIPTION", &row.what)
 }

@@ -1,17 +1,21 @@
-//! `pflex status`: health in one screen, verdict first and its reasons right behind.
+//! `pflex status`: a one-screen summary that starts with the overall health and its reasons.
 //!
-//! Everything but IO comes from the MDM. IO is asked of each client's management port, briefly, and left out where a
-//! client does not answer: a dead client must not make the health of the cluster unreadable.
+//! Everything except IO statistics comes from the MDM. Those are fetched from each client's management port with a
+//! short timeout and omitted if it does not answer, so a dead client cannot block the command.
 //!
-//! The MDM takes up to 3 s to notice a death, and would call the cluster healthy meanwhile. So the servers that it holds
-//! for alive are asked themselves first; one that is dead or does not answer is a reason against health.
+//! The MDM needs up to 3 s to detect a dead server and reports the cluster as healthy meanwhile. So the servers that it
+//! considers active are probed directly first, and one that does not answer degrades the reported health.
 
 use std::{fmt::Write as _, time::Duration};
 
-use pflex_common::{escape, net::Endpoint};
+use pflex_common::{
+    display::{format_ms, state_label},
+    escape,
+    net::Endpoint,
+};
 use pflex_proto::pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient};
 
-use super::{Target, Tool, cluster, health, names, view::ViewArgs, vitals};
+use super::{Target, Tool, cluster, names, view::ViewArgs, vitals};
 use crate::{
     client::{Freshness, Session, ask},
     error::{Exit, Failure},
@@ -21,11 +25,11 @@ use crate::{
     units::format_size,
 };
 
-/// For all clients together.
+/// Timeout for the clients' statistics, which are fetched concurrently.
 const STATS_TIMEOUT: Duration = Duration::from_millis(500);
-/// For all servers together. Longer than a busy machine makes a well server wait, shorter than the MDM's own 3 s.
+/// Timeout for probing the servers: enough for a healthy one under load, and below the MDM's 3 s detection time.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Clients asked for statistics; more would only be noise on one screen.
+/// IO statistics are shown for at most this many clients, to fit one screen.
 const MOST_CLIENTS: usize = 8;
 
 #[derive(clap::Args, Clone, Debug)]
@@ -47,7 +51,8 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<Exit, Failure> {
         .repeat(async || {
             let servers = servers(&session, args.view.freshness()).await?;
             let suspects = suspects(&servers).await;
-            // After the servers were asked: one that answered has registered, so this verdict is about its present life.
+            // Fetched after the probes: a server that answered has registered, so the status covers its current
+            // incarnation.
             let mut status = cluster::fetch(&session, args.view.freshness()).await?;
             suspect(&mut status, suspects);
             healthy.set(is_healthy(&status));
@@ -67,7 +72,7 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<Exit, Failure> {
             }
         })
         .await?;
-    // The verdict with its reasons is on the screen; a second line on stderr would say it twice.
+    // Not a `Failure`: the health and its reasons are already printed, and an error line would repeat them.
     Ok(if args.check && !healthy.get() { Exit::Degraded } else { Exit::Done })
 }
 
@@ -75,22 +80,24 @@ pub(super) fn is_healthy(status: &ClusterStatus) -> bool {
     status.health == "ok"
 }
 
-/// Each server and whether the leader holds it for alive: that verdict takes 3 s, a missing health report 10 s and more.
+/// Lists the servers. Their `alive` flag reflects a failure within 3 s; the component status takes 10 s or more.
 async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
-    let reply = ask!(session, "list SDSs", fresh, AdminClient.list_sds(names::all(fresh)))?;
+    let reply = ask!(session, "list servers", fresh, AdminClient.list_sds(names::all(fresh)))?;
     Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
 }
 
-/// Why each server that the MDM holds for alive may not be: those that do not answer themselves.
+/// Probes the servers that the MDM considers active, and returns a warning for each that does not answer.
 async fn suspects(servers: &[Sds]) -> Vec<Reason> {
     let asking = servers.iter().filter(|server| server.alive).filter_map(|server| {
         let endpoint: Endpoint = server.addresses.as_ref()?.management.parse().ok()?;
         let object = format!("sds {}", server.name);
         Some(tokio::spawn(async move {
             let why = match probe::server(endpoint.clone(), SERVER_TIMEOUT).await {
-                Answer::Nobody => format!("nobody listens at its management port {endpoint}; the MDM has not noticed"),
-                Answer::Silent => format!("it does not answer at its management port {endpoint}; it may be starting"),
-                // From here nothing can be said of it, and the MDM can.
+                Answer::Nobody => {
+                    format!("connection refused at its management port {endpoint}; the MDM has not marked it down yet")
+                }
+                Answer::Silent => format!("not responding at its management port {endpoint}; it may be starting"),
+                // If this host has no route to the server, defer to the MDM.
                 Answer::Serves(_) | Answer::Unreachable => return None,
             };
             Some(Reason { object, severity: "warning".to_owned(), why })
@@ -103,7 +110,7 @@ async fn suspects(servers: &[Sds]) -> Vec<Reason> {
     suspects
 }
 
-/// Adds what the MDM does not know yet to its verdict. Of a server that it has something against it has said so.
+/// Adds failed probes to the health reasons, except for servers that the MDM already reports.
 fn suspect(status: &mut ClusterStatus, suspects: Vec<Reason>) {
     for suspect in suspects {
         if !status.reasons.iter().any(|reason| reason.object == suspect.object) {
@@ -115,7 +122,7 @@ fn suspect(status: &mut ClusterStatus, suspects: Vec<Reason>) {
     }
 }
 
-/// What one client says of itself.
+/// The IO statistics of one client.
 struct ClientIo {
     name: String,
     stats: SdcStats,
@@ -134,7 +141,7 @@ async fn client_stats(status: &ClusterStatus) -> Vec<ClientIo> {
         }))
     });
     let mut answers = Vec::new();
-    // All are spawned before the first is awaited, so the time-outs run side by side.
+    // Spawn all probes before awaiting any, so that their timeouts overlap.
     for task in asking.collect::<Vec<_>>() {
         answers.extend(task.await.ok().flatten());
     }
@@ -154,7 +161,7 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
     let leader = match status.members.iter().find(|member| member.id == status.leader) {
         Some(member) => {
             let address = member.addresses.as_ref().map(|addresses| addresses.api.as_str()).unwrap_or("-");
-            format!("mdm {} at {address} leads term {}", member.id, status.term)
+            format!("leader is MDM {} at {address}, term {}", member.id, status.term)
         }
         None => format!("no leader known in term {}", status.term),
     };
@@ -173,10 +180,10 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
     };
     let maintained = named(servers.iter().filter(|server| server.maintenance_since_ms.is_some()));
     let prepares = |server: &&Sds| server.maintenance_since_ms.is_none() && server.protected_since_ms.is_some();
-    let prepared = list("prepared for maintenance", &named(servers.iter().filter(prepares)));
-    let (all, lost, doubted) = (servers.len(), list("lost", &lost), list("in doubt", &doubted));
-    let (maintained, awaited) = (list("in maintenance", &maintained), list("never started", &awaited));
-    line("servers", format!("{alive} of {all} alive{lost}{awaited}{doubted}{prepared}{maintained}"));
+    let prepared = list("entering maintenance", &named(servers.iter().filter(prepares)));
+    let (all, lost, doubted) = (servers.len(), list("down", &lost), list("suspect", &doubted));
+    let (maintained, awaited) = (list("in maintenance", &maintained), list("never seen", &awaited));
+    line("servers", format!("{alive} of {all} active{lost}{awaited}{doubted}{prepared}{maintained}"));
     let clients: Vec<_> = status.components.iter().filter(|row| row.kind() == ComponentKind::Sdc).collect();
     let active = clients.iter().filter(|client| client.status == "ACTIVE").count();
     line("clients", format!("{active} of {} active", clients.len()));
@@ -190,7 +197,7 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
             status.writable_bytes.map(|left| format!(", {} left", format_size(left))).unwrap_or_default()
         ),
     );
-    line("groups", groups(status));
+    line("PGs", groups(status));
     if let Some(words) = rebuilds(status) {
         line("rebuild", words);
     }
@@ -199,18 +206,18 @@ fn screen(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colours: boo
     }
     for component in status.components.iter().filter(|component| component.status != "ACTIVE") {
         let heard = vitals::heard(component);
-        let heard = if heard.is_empty() { heard } else { format!(", last heard {heard}") };
-        line("not well", format!("{} {} is {}{heard}", health::kind(component), component.name, component.status));
+        let heard = if heard.is_empty() { heard } else { format!(", last seen {heard}") };
+        line("inactive", format!("{} is {}{heard}", vitals::display_name(component), state_label(&component.status)));
     }
     for component in status.components.iter().filter(|component| vitals::is_flapping(component)) {
         let counts = component.oscillation.unwrap_or_default();
         let times = format!("{} times in the last hour, {} in the last minute", counts.hour, counts.minute);
-        line("flapping", format!("{} {} was not well {times}", health::kind(component), component.name));
+        line("flapping", format!("{} was stale or down {times}", vitals::display_name(component)));
     }
     text
 }
 
-/// What is being filled again, if anything is.
+/// Summarizes the running and waiting rebuilds, if there are any.
 fn rebuilds(status: &ClusterStatus) -> Option<String> {
     let (running, waiting) = (status.rebuilds_running, status.rebuilds_waiting);
     let pools = |n: u32| if n == 1 { "1 pool".to_owned() } else { format!("{n} pools") };
@@ -221,14 +228,14 @@ fn rebuilds(status: &ClusterStatus) -> Option<String> {
         (running, waiting) => format!("{} running, {waiting} waiting", pools(running)),
     };
     let (left, done) = (status.rebuild_groups_left, status.rebuild_groups_done);
-    Some(format!("{who}; {done} of {} groups done (`pflex rebuild list`)", left + done))
+    Some(format!("{who}; {done} of {} PGs done (`pflex rebuild list`)", left + done))
 }
 
 fn named<'a>(servers: impl Iterator<Item = &'a Sds>) -> Vec<&'a str> {
     servers.map(|server| server.name.as_str()).collect()
 }
 
-/// Something is said against the server itself.
+/// Whether a health reason names this server.
 fn is_doubted(status: &ClusterStatus, server: &Sds) -> bool {
     status.reasons.iter().any(|reason| reason.object.strip_prefix("sds ") == Some(&server.name))
 }
@@ -246,7 +253,7 @@ fn client_line(client: &ClientIo) -> String {
     let sum = |of: fn(&pflex_proto::pb::VolumeStats) -> u64| client.stats.volumes.iter().map(of).sum::<u64>();
     let longest_us = client.stats.volumes.iter().map(|volume| volume.longest_stall_us).max().unwrap_or(0);
     format!(
-        "{}: {} reads ({}), {} writes ({}), {} in flight, {} retries, {} errors, longest stall {} ms",
+        "{}: {} reads ({}), {} writes ({}), {} in flight, {} retries, {} errors, longest stall {}",
         client.name,
         sum(|volume| volume.reads),
         format_size(sum(|volume| volume.read_bytes)),
@@ -255,11 +262,11 @@ fn client_line(client: &ClientIo) -> String {
         sum(|volume| volume.in_flight.into()),
         sum(|volume| volume.retries),
         sum(|volume| volume.errors),
-        longest_us / 1_000,
+        format_ms(longest_us / 1_000),
     )
 }
 
-/// The same as data.
+/// The status for JSON, YAML and CSV output.
 fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
     let reason = |reason: &Reason| {
         Value::Object(vec![
@@ -271,7 +278,7 @@ fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
     let component = |component: &Component| {
         Value::Object(vec![
             ("name", (&component.name).into()),
-            ("kind", health::kind(component).into()),
+            ("kind", vitals::kind(component).into()),
             ("status", (&component.status).into()),
         ])
     };
@@ -312,12 +319,12 @@ fn volume_rows(client: &ClientIo) -> Vec<Value> {
     client.stats.volumes.iter().map(row).collect()
 }
 
-/// The placement groups by state.
+/// Counts the placement groups by state.
 fn groups(status: &ClusterStatus) -> String {
     let ClusterStatus { pgs, pgs_degraded, pgs_unavailable, pgs_unassigned, .. } = *status;
     let whole = [pgs_degraded, pgs_unavailable, pgs_unassigned].into_iter().fold(pgs, u32::saturating_sub);
     let unassigned = if pgs_unassigned > 0 { format!(", {pgs_unassigned} unassigned") } else { String::new() };
-    format!("{whole} whole, {pgs_degraded} degraded, {pgs_unavailable} unavailable{unassigned}")
+    format!("{whole} active, {pgs_degraded} degraded, {pgs_unavailable} unavailable{unassigned}")
 }
 
 #[cfg(test)]
@@ -333,7 +340,7 @@ mod tests {
             term: 4,
             health: "degraded".into(),
             members: [1, 2, 3].map(|id| ClusterMember { id, state: "up".into(), ..ClusterMember::default() }).to_vec(),
-            reasons: vec![Reason { object: "sds sds1".into(), severity: "warning".into(), why: "it is DOWN".into() }],
+            reasons: vec![Reason { object: "sds sds1".into(), severity: "warning".into(), why: "it is down".into() }],
             pgs: 64,
             pgs_degraded: 40,
             ..ClusterStatus::default()
@@ -343,7 +350,7 @@ mod tests {
     #[test]
     fn groups_without_devices_are_not_counted_as_whole() {
         let status = ClusterStatus { pgs_unassigned: 8, ..status() };
-        assert_eq!(groups(&status), "16 whole, 40 degraded, 0 unavailable, 8 unassigned");
+        assert_eq!(groups(&status), "16 active, 40 degraded, 0 unavailable, 8 unassigned");
     }
 
     #[test]
@@ -354,24 +361,24 @@ mod tests {
         let screen = screen(&status, &[lost, alive.clone()], &[], false);
         let mut lines = screen.lines();
         assert_eq!(lines.next(), Some("health:    degraded"));
-        assert_eq!(lines.next().map(str::trim), Some("warning: sds sds1: it is DOWN"));
-        assert!(screen.contains("3 of 3 members up; mdm 2 at - leads term 4"), "{screen}");
-        assert!(screen.contains("1 of 2 alive; lost: sds1"), "{screen}");
-        assert!(screen.contains("24 whole, 40 degraded, 0 unavailable"));
+        assert_eq!(lines.next().map(str::trim), Some("warning: sds sds1: it is down"));
+        assert!(screen.contains("3 of 3 members up; leader is MDM 2 at -, term 4"), "{screen}");
+        assert!(screen.contains("1 of 2 active; down: sds1"), "{screen}");
+        assert!(screen.contains("24 active, 40 degraded, 0 unavailable"));
         assert!(screen.lines().count() < 24, "one screen");
         let added = Sds { name: "sds3".into(), ..Sds::default() };
         let row = Component { name: "sds3".into(), status: "NEVER-SEEN".into(), ..Component::default() };
         let row = Component { kind: ComponentKind::Sds.into(), ..row };
         let awaits = ClusterStatus { components: vec![row], ..status.clone() };
         let awaits = super::screen(&awaits, &[added, alive.clone()], &[], false);
-        assert!(awaits.contains("1 of 2 alive; never started: sds3"), "{awaits}");
+        assert!(awaits.contains("1 of 2 active; never seen: sds3"), "{awaits}");
         let silent = Sds { name: "sds1".into(), ..alive.clone() };
         let resting = Sds { maintenance_since_ms: Some(1), ..alive.clone() };
         let resting = super::screen(&status, &[resting], &[], false);
         assert!(resting.contains("in maintenance: sds2"), "{resting}");
         status.reasons[0].why = "it does not answer".into();
         let screen = super::screen(&status, &[silent, alive], &[], false);
-        assert!(screen.contains("1 of 2 alive; in doubt: sds1"), "{screen}");
+        assert!(screen.contains("1 of 2 active; suspect: sds1"), "{screen}");
     }
 
     #[test]
@@ -380,13 +387,13 @@ mod tests {
         let mut healthy = ClusterStatus { health: "ok".into(), ..ClusterStatus::default() };
         suspect(&mut healthy, vec![]);
         assert!(is_healthy(&healthy));
-        suspect(&mut healthy, vec![reason("nobody listens")]);
+        suspect(&mut healthy, vec![reason("connection refused")]);
         assert_eq!((healthy.health.as_str(), healthy.reasons.len()), ("degraded", 1));
         let mut known = status();
-        suspect(&mut known, vec![reason("nobody listens")]);
-        assert_eq!(known.reasons, [reason("it is DOWN")], "the MDM has noticed meanwhile");
+        suspect(&mut known, vec![reason("connection refused")]);
+        assert_eq!(known.reasons, [reason("it is down")], "the MDM has noticed meanwhile");
         let mut critical = ClusterStatus { health: "critical".into(), ..ClusterStatus::default() };
-        suspect(&mut critical, vec![reason("nobody listens")]);
+        suspect(&mut critical, vec![reason("connection refused")]);
         assert_eq!(critical.health, "critical", "never better than what the MDM says");
     }
 
@@ -397,7 +404,7 @@ mod tests {
         (status.rebuilds_running, status.rebuilds_waiting) = (1, 0);
         (status.rebuild_groups_left, status.rebuild_groups_done) = (40, 24);
         let shown = screen(&status, &[], &[], false);
-        assert!(shown.contains("rebuild:   1 pool running; 24 of 64 groups done"), "{shown}");
+        assert!(shown.contains("rebuild:   1 pool running; 24 of 64 PGs done"), "{shown}");
         status.rebuilds_waiting = 2;
         assert!(screen(&status, &[], &[], false).contains("1 pool running, 2 waiting; "));
         status.rebuilds_running = 0;
@@ -407,7 +414,7 @@ mod tests {
     #[test]
     fn only_ok_is_healthy() {
         assert!(!is_healthy(&status()));
-        assert!(!is_healthy(&ClusterStatus::default()), "an empty verdict is no good news");
+        assert!(!is_healthy(&ClusterStatus::default()), "an empty health value is not healthy");
         assert!(is_healthy(&ClusterStatus { health: "ok".into(), ..ClusterStatus::default() }));
     }
 }

@@ -1,4 +1,4 @@
-//! `pflex token`: the IO tokens the leader issued, and what was done with them.
+//! `pflex token`: lists and audits the IO tokens that the leader issued.
 
 use std::cell::Cell;
 
@@ -20,7 +20,6 @@ use crate::{
     output::{Document, Record, Value},
 };
 
-/// Rows without `--limit`: a screen or two.
 const DEFAULT_LIMIT: u32 = 100;
 
 #[derive(clap::Args, Debug)]
@@ -37,35 +36,35 @@ pub(super) enum Verb {
     /// List the newest tokens.
     #[command(after_help = "Example:\n  pflex token list --volume demo --limit 10")]
     List {
-        /// Only those for this volume.
+        /// Only tokens for this volume.
         #[arg(long, value_name = "NAME", add = Of::Volumes.candidates())]
         volume: Option<String>,
-        /// How many at most.
+        /// Maximum number of tokens to list.
         #[arg(long, default_value_t = DEFAULT_LIMIT, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a token.
     #[command(after_help = "Example:\n  pflex token show 1042")]
     Show {
         id: u64,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// List who sent tokens that storage servers refused, and how many of each kind.
+    /// List the senders of tokens that storage servers rejected, with counts by reason.
     ///
-    /// A client's name is what it said it was. Expired and revoked ones come from honest clients too, after an outage; forged,
-    /// replayed and foreign ones do not. There is an event of each source at most once a minute.
+    /// The client name is the one the sender claimed. Legitimate clients can send expired and revoked tokens after an
+    /// outage, but never forged, replayed or foreign ones. Each sender causes at most one event per minute.
     #[command(after_help = "Example:\n  pflex token refused")]
     Refused {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Verify the hash chain over all records that are kept; fails if a record was changed, added or taken out.
+    /// Verify the hash chain of the retained token records; fail if a record was changed, added or removed.
     ///
-    /// Records are kept for 10 minutes after their token's end. `head` is the newest link: noted elsewhere, it proves later
-    /// what was issued before it.
+    /// Records are retained for 10 minutes after their token expires. `head` is the newest hash: store it elsewhere to
+    /// prove later which tokens were issued before it.
     #[command(after_help = "Example:\n  pflex token audit")]
     Audit {
         #[command(flatten)]
@@ -92,7 +91,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             view.show(tool, async || {
                 let request = ListTokensRequest { token_id: id, limit: 1, ..ListTokensRequest::default() };
                 let found = rows(&session, &format!("show token {id}"), view.freshness(), request).await?;
-                let missing = || Failure::new(Exit::NotFound, format!("there is no token {id}, or no longer"));
+                let missing =
+                    || Failure::new(Exit::NotFound, format!("token {id} does not exist, or its record has expired"));
                 found.into_iter().next().map(Document::One).ok_or_else(missing)
             })
             .await
@@ -138,7 +138,7 @@ async fn rows(
     Ok(reply.tokens.iter().map(|row| record(row, &sdcs, reply.log_time_ms)).collect())
 }
 
-/// By SDC and address; those that were not told apart have neither.
+/// One row per client and address. The row that aggregates the remaining senders has neither.
 fn refused(row: &BadTokensRow, sdcs: &Names, sds: &Names, now_log_ms: u64) -> Record {
     let BadTokens { sdc_id, address, forged, expired, revoked, replayed, foreign, unknown_key } =
         row.refused.clone().unwrap_or_default();
@@ -160,8 +160,8 @@ fn refused(row: &BadTokensRow, sdcs: &Names, sds: &Names, now_log_ms: u64) -> Re
 
 fn audited(reply: &AuditTokensReply) -> Record {
     let chain = match reply.broken_at {
-        0 => "holds".to_owned(),
-        id => format!("breaks at token {id}"),
+        0 => Value::labelled_state("holds", "intact"),
+        id => format!("breaks at token {id}").into(),
     };
     Record::new("tokens")
         .column("chain", "CHAIN", chain)
@@ -180,7 +180,7 @@ async fn volume_id(session: &Session, fresh: Freshness, name: &str) -> Result<u6
     Ok(only(reply.volumes, "volume", name)?.id)
 }
 
-/// Log time is not the wall clock, so a table shows how long a token still lives, and data the stamps as they are.
+/// Log time is not wall-clock time, so tables show the remaining lifetime; data formats add the raw log times.
 fn record(row: &TokenRow, sdcs: &Names, now_log_ms: u64) -> Record {
     let usage = row.r#use.unwrap_or_default();
     Record::new(row.token_id)
@@ -198,7 +198,7 @@ fn record(row: &TokenRow, sdcs: &Names, now_log_ms: u64) -> Record {
         .wide("written_bytes", "WRITTEN", Value::Bytes(usage.written_bytes))
         .wide("from_byte", "FROM BYTE", row.from_byte)
         .wide("to_byte", "TO BYTE", row.to_byte)
-        // Of per-io mode: what the one operation is.
+        // In per-io mode, the single operation that the token authorizes.
         .wide("device_id", "DEVICE ID", row.device_id)
         .wide("operation_id", "OPERATION ID", row.operation_id)
 }

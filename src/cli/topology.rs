@@ -1,8 +1,8 @@
-//! `pflex topology`: everything there is and how it hangs together, as a tree; `-o json` for programs.
+//! `pflex topology`: prints all objects of the cluster as a tree.
 
 use std::fmt::Write as _;
 
-use pflex_common::escape;
+use pflex_common::{display::state_label, escape};
 use pflex_proto::pb::{
     Component, ComponentKind, ListRequest, TopologyRequest, admin_client::AdminClient,
     discovery_client::DiscoveryClient, topology_client::TopologyClient,
@@ -16,7 +16,7 @@ use crate::{
     units::format_size,
 };
 
-/// Volumes of a pool listed in the tree; more of them are counted.
+/// The tree lists at most this many volumes per pool and counts the rest.
 const LISTED: usize = 32;
 
 #[derive(clap::Args, Clone, Debug)]
@@ -48,19 +48,30 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
     .await
 }
 
-/// One line of the tree with what is below it.
+/// One line of the tree, with its children.
 #[derive(Default, Debug)]
 struct Node {
     kind: &'static str,
     name: String,
-    /// For people.
+    /// A component's status as the API spells it; empty for other nodes.
+    status: String,
+    /// Free-form details, printed after the status.
     note: String,
     children: Vec<Node>,
 }
 
 impl Node {
     fn new(kind: &'static str, name: impl Into<String>, note: impl Into<String>) -> Self {
-        Self { kind, name: name.into(), note: note.into(), children: Vec::new() }
+        Self { kind, name: name.into(), note: note.into(), ..Self::default() }
+    }
+
+    fn with_status(self, status: &str) -> Self {
+        Self { status: status.to_owned(), ..self }
+    }
+
+    /// Joins the given spelling of the status with the note.
+    fn note_after(&self, status: &str) -> String {
+        [status, self.note.as_str()].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
     }
 
     fn text(&self) -> String {
@@ -70,7 +81,8 @@ impl Node {
     }
 
     fn write(&self, text: &mut String, depth: usize) {
-        let note = if self.note.is_empty() { String::new() } else { format!("  {}", self.note) };
+        let note = self.note_after(state_label(&self.status));
+        let note = if note.is_empty() { note } else { format!("  {note}") };
         let line = format!("{} {}{note}", self.kind, self.name);
         writeln!(text, "{:indent$}{}", "", escape::line(&line), indent = depth * 2)
             .expect("writing to a string does not fail");
@@ -81,7 +93,7 @@ impl Node {
         Value::Object(vec![
             ("kind", self.kind.into()),
             ("name", (&self.name).into()),
-            ("note", (&self.note).into()),
+            ("note", self.note_after(&self.status).into()),
             ("children", Value::List(self.children.iter().map(Self::value).collect())),
         ])
     }
@@ -101,8 +113,9 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
     let mut root = Node::new("cluster", id, format!("revision {}", registry.revision));
     let of_kind = |kind: ComponentKind| registry.components.iter().filter(move |row| row.kind() == kind);
     let component = |kind: &'static str, row: &Component| {
-        let note = [row.status.clone(), vitals::machine(row), vitals::heard(row)];
+        let note = [vitals::machine(row), vitals::heard(row)];
         Node::new(kind, &row.name, note.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", "))
+            .with_status(&row.status)
     };
     root.children.extend(of_kind(ComponentKind::Mdm).map(|row| component("mdm", row)));
     root.children.extend(of_kind(ComponentKind::Mgmt).map(|row| component("mgmt", row)));
@@ -110,7 +123,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
         let mut node = Node::new("domain", &domain.name, "");
         for row in pools.iter().filter(|row| row.pool.as_ref().is_some_and(|pool| pool.domain_id == domain.id)) {
             let Some(pool) = &row.pool else { continue };
-            let note = format!("{} copies, {} groups, {}", pool.copies, pool.pg_count, format_size(row.capacity_bytes));
+            let note = format!("{} copies, {} PGs, {}", pool.copies, pool.pg_count, format_size(row.capacity_bytes));
             let mut pool_node = Node::new("pool", &pool.name, note);
             let inside: Vec<_> =
                 volumes.iter().filter(|volume| volume.pool_id == pool.id && volume.snapshot_of == 0).collect();
@@ -138,12 +151,12 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
             .collect();
         for row in &servers {
             let Some(sds) = row.sds.as_ref().filter(|sds| sds.domain_id == domain.id) else { continue };
-            let mut server = row
-                .component
-                .as_ref()
-                .map_or_else(|| Node::new("sds", &sds.name, &row.status), |found| component("sds", found));
+            let mut server = row.component.as_ref().map_or_else(
+                || Node::new("sds", &sds.name, "").with_status(&row.status),
+                |found| component("sds", found),
+            );
             server.children.extend(row.devices.iter().map(|device| {
-                let state = if device.alive { "" } else { ", out of service" };
+                let state = if device.alive { "" } else { ", down" };
                 let pool = pools.iter().filter_map(|row| row.pool.as_ref()).find(|pool| pool.id == device.pool_id);
                 let pool = pool.map_or_else(|| "no pool".to_owned(), |pool| format!("pool {}", pool.name));
                 let note = format!("{}, {}, {pool}{state}", device.path, format_size(device.capacity_bytes));
@@ -169,8 +182,10 @@ mod tests {
     #[test]
     fn a_tree_is_indented_and_the_same_as_data() {
         let mut root = Node::new("domain", "d", "");
-        root.children.push(Node::new("sds", "s1", "ACTIVE"));
-        assert_eq!(root.text(), "domain d\n  sds s1  ACTIVE\n");
+        root.children.push(Node::new("sds", "s1", "now").with_status("ACTIVE"));
+        let Value::Object(server) = root.children[0].value() else { panic!() };
+        assert_eq!(server[2], ("note", "ACTIVE, now".into()));
+        assert_eq!(root.text(), "domain d\n  sds s1  active, now\n");
         let Value::Object(fields) = root.value() else { panic!() };
         assert_eq!(fields.iter().map(|(key, _)| *key).collect::<Vec<_>>(), ["kind", "name", "note", "children"]);
     }

@@ -1,5 +1,5 @@
-//! Clap's usage errors as one line, like every other error here: what is wrong with which argument, and where the help
-//! is. Help and version texts go out as they are.
+//! Formats clap's usage errors as one line, like all other errors: the problem, then where to find help. Help and
+//! version texts are printed unchanged.
 
 use std::process::ExitCode;
 
@@ -10,7 +10,7 @@ use crate::error::{Exit, one_line};
 pub(super) fn report(error: &clap::Error) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            // A reader that went away is no failure.
+            // A closed pipe is not an error.
             drop(error.print());
             ExitCode::SUCCESS
         }
@@ -25,8 +25,8 @@ pub(super) fn report(error: &clap::Error) -> ExitCode {
     }
 }
 
-/// Clap prints the error, tips, a usage and a pointer to the help as paragraphs. The first paragraph and the tips say what
-/// is wrong; the usage only lends its command path to the pointer.
+/// Joins clap's error and tips into one line. Of the usage paragraph, only the command path is kept, for the `--help`
+/// hint.
 fn line(rendered: &str) -> String {
     let (mut message, mut tips, mut path) = (Vec::new(), Vec::new(), "pflex".to_owned());
     for paragraph in rendered.split("\n\n") {

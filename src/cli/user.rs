@@ -1,4 +1,4 @@
-//! `pflex user`: people who may use the cluster, and what each may do.
+//! `pflex user`: manages users and their roles.
 
 use clap::{Subcommand, ValueEnum};
 use pflex_proto::{
@@ -27,14 +27,14 @@ pub(super) struct Args {
     pub(super) verb: Verb,
 }
 
-/// What somebody may do.
+/// The role of a user or API key.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RoleArg {
-    /// Look at everything but secrets.
+    /// Read everything except secrets.
     Monitor,
-    /// Also work with volumes, clients, servers and disks.
+    /// Also manage volumes, clients, servers and devices.
     Operator,
-    /// Also with members, settings, backups and users.
+    /// Also manage MDM members, settings, backups and users.
     Admin,
 }
 
@@ -50,17 +50,17 @@ impl RoleArg {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Make a user.
+    /// Create a user.
     #[command(after_help = "Examples:\n  pflex user create alice --role operator\n  \
         pflex user create bob --role monitor --password-stdin")]
     Create {
         name: String,
-        /// What the user may do.
+        /// The user's role.
         #[arg(long, value_enum, default_value = "monitor")]
         role: RoleArg,
         #[command(flatten)]
         password: PasswordArgs,
-        /// Succeed if the user exists already, and change nothing.
+        /// Succeed without changes if the user already exists.
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -70,32 +70,32 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a user.
     #[command(after_help = "Example:\n  pflex user show alice")]
     Show {
         name: String,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Change what a user may do. Ends the user's logins.
+    /// Change a user's role, or disable the user. Ends the user's logins.
     #[command(after_help = "Examples:\n  pflex user set alice --role admin\n  pflex user set bob --disabled true")]
     Set {
         name: String,
-        /// What the user may do.
+        /// The user's role.
         #[arg(long, value_enum)]
         role: Option<RoleArg>,
-        /// Whether neither the password nor a key lets the user in.
+        /// Whether the user's password and API keys are rejected.
         #[arg(long, value_name = "BOOL")]
         disabled: Option<bool>,
     },
-    /// Give a user a new password: yourself, or as an administrator anybody. Ends the user's logins.
+    /// Change your password or, as an administrator, any user's. Ends the user's logins.
     #[command(after_help = "Example:\n  pflex user passwd alice")]
     Passwd {
         name: String,
         #[command(flatten)]
         password: PasswordArgs,
     },
-    /// Remove a user, with logins and keys.
+    /// Delete a user, including their logins and API keys.
     #[command(after_help = "Example:\n  pflex user delete bob --yes")]
     Delete {
         name: String,
@@ -136,7 +136,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             tool.print(&page(&session, fresh, &name).await?)
         }
         Verb::Passwd { name, password } => {
-            // Who may do anything need not know the old one; the cluster asks everybody else for it.
+            // Administrators do not need the old password; the cluster requires it from everyone else.
             let old_password = if is_admin(&session).await? { String::new() } else { password.ask(&name)? };
             let new = Some(password.ask_new(&name)?);
             let request =
@@ -159,7 +159,8 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
 }
 
 async fn is_admin(session: &Session) -> Result<bool, Failure> {
-    let me = ask!(session, "ask who I am", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    let me =
+        ask!(session, "look up the current user", Freshness::Linearizable, UsersClient.who_am_i(WhoAmIRequest {}))?;
     Ok(me.role() == UserRole::Admin)
 }
 
@@ -185,7 +186,7 @@ fn record(user: &UserRow) -> Record {
         .wide("created_at", "CREATED", time(user.created_at_ms))
 }
 
-/// A role as people write it; a newer cluster may have others.
+/// The role's display name; `none` for a role that only a newer cluster knows.
 pub(super) fn role_word(role: i32) -> &'static str {
     UserRole::try_from(role).ok().and_then(Role::from_message).map_or("none", Role::word)
 }

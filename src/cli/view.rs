@@ -1,4 +1,4 @@
-//! Reading verbs: `--stale`, and `--watch`, which prints the same thing again and again.
+//! The `--stale` and `--watch` flags of read-only commands.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use super::Tool;
 /// Flags of every list, show and status.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(super) struct ViewArgs {
-    /// Print again every so often, until interrupted.
+    /// Refresh until interrupted: every 2s, or at the given interval.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s",
           value_parser = parse_timeout)]
     watch: Option<Duration>,
-    /// Ask any member and take what it knows, also without a leader.
+    /// Read from any MDM, even without a leader. The result may be out of date.
     #[arg(long)]
     stale: bool,
 }
@@ -28,7 +28,7 @@ impl ViewArgs {
         if self.stale { Freshness::Stale } else { Freshness::Linearizable }
     }
 
-    /// Prints what `make` makes, once or again and again.
+    /// Prints the fetched document once, or repeatedly with `--watch`.
     pub(super) async fn show(
         &self,
         tool: &Tool,
@@ -37,8 +37,8 @@ impl ViewArgs {
         self.repeat(async || tool.print(&make().await?)).await
     }
 
-    /// Runs `picture` once or again and again. Under `--watch` a failure is shown and the next picture tried: a person
-    /// who watches a leader die wants to see it come back.
+    /// Runs the closure once, or repeatedly with `--watch`. There a failure is printed and the loop continues, so that
+    /// a leader failover can be watched.
     pub(super) async fn repeat(&self, picture: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {
         let Some(period) = self.watch else { return picture().await };
         loop {

@@ -1,5 +1,6 @@
-//! What every component has alike, as columns: since when it is so, when it was heard, how often it was not well.
+//! Output columns shared by all components: last heartbeat, failure counts, host and restarts.
 
+use pflex_common::display::format_ms;
 use pflex_proto::pb::{Component, ComponentKind, RegistrationRow, RegistrationsRequest, vitals_client::VitalsClient};
 
 use crate::{
@@ -9,7 +10,7 @@ use crate::{
     units::{format_size, format_time},
 };
 
-/// A component's kind in the words of the command line.
+/// A component's kind as spelled on the command line.
 pub(super) fn kind(component: &Component) -> &'static str {
     match component.kind() {
         ComponentKind::Unspecified => "unknown",
@@ -20,7 +21,20 @@ pub(super) fn kind(component: &Component) -> &'static str {
     }
 }
 
-/// `3 s ago`; empty where the answering member does not know.
+/// Names a component in a sentence, like `server sds1`.
+pub(super) fn display_name(component: &Component) -> String {
+    let noun = match component.kind() {
+        ComponentKind::Unspecified => "component",
+        ComponentKind::Mdm => "MDM",
+        ComponentKind::Sds => "server",
+        ComponentKind::Sdc => "client",
+        ComponentKind::Mgmt => "console",
+    };
+    let id = component.name.strip_prefix("mdm").filter(|_| component.kind() == ComponentKind::Mdm);
+    format!("{noun} {}", id.unwrap_or(&component.name))
+}
+
+/// The time since the last heartbeat, like `3 s ago`; empty if the answering MDM does not know it.
 pub(super) fn heard(component: &Component) -> String {
     component.heard_ms_ago.map_or_else(String::new, ago)
 }
@@ -29,38 +43,33 @@ fn ago(ms: u64) -> String {
     if ms < 1_000 { "now".to_owned() } else { format!("{} ago", age(ms)) }
 }
 
-/// A length of time in the largest unit that still says enough.
+/// Formats a duration without fractions of a second, which would only flicker under `--watch`.
 pub(super) fn age(ms: u64) -> String {
-    match ms / 1_000 {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7_200 => format!("{} min", seconds / 60),
-        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} d", seconds / 86_400),
-    }
+    format_ms(if ms < 1_000 { ms } else { ms - ms % 1_000 })
 }
 
-/// Losses in the last minute, hour and day: `1/4/4`.
+/// Failure counts for the last minute, hour and day: `1/4/4`.
 pub(super) fn oscillation(component: &Component) -> String {
     let counts = component.oscillation.unwrap_or_default();
     format!("{}/{}/{}", counts.minute, counts.hour, counts.day)
 }
 
-/// Whether it comes and goes: more than bad luck explains.
+/// Whether the component failed more than twice in the last hour.
 pub(super) fn is_flapping(component: &Component) -> bool {
     component.oscillation.is_some_and(|counts| counts.hour > 2)
 }
 
-/// The fields of a component that any object about it shows.
+/// Adds the fields that every component has to its record.
 pub(super) fn columns(record: Record, component: &Component) -> Record {
     let counts = component.oscillation.unwrap_or_default();
     let host = component.host.clone().unwrap_or_default();
     let until = Some(component.kept_out_until_log_ms).filter(|until| *until != 0);
     record
         .detail("why", "WHY", &component.why)
-        .detail("heard", "HEARD", heard(component))
+        .detail("heard", "LAST SEEN", heard(component))
         .hidden("heard_ms_ago", component.heard_ms_ago)
         .hidden("since_log_ms", component.since_log_ms)
-        .detail("losses", "LOSSES 1M/1H/1D", oscillation(component))
+        .detail("losses", "FAILURES 1M/1H/1D", oscillation(component))
         .hidden("losses_minute", counts.minute)
         .hidden("losses_hour", counts.hour)
         .hidden("losses_day", counts.day)
@@ -76,7 +85,7 @@ pub(super) fn columns(record: Record, component: &Component) -> Record {
         .detail("registrations", "STARTS", component.registrations)
 }
 
-/// The last starts of a component, newest first.
+/// Fetches a component's recent registrations (process starts), newest first.
 pub(super) async fn starts(
     session: &Session,
     kind: ComponentKind,
@@ -84,11 +93,12 @@ pub(super) async fn starts(
     fresh: Freshness,
 ) -> Result<Vec<RegistrationRow>, Failure> {
     let request = RegistrationsRequest { stale: fresh.is_stale(), kind: kind.into(), name: name.to_owned() };
-    let reply = ask!(session, &format!("list the starts of {name}"), fresh, VitalsClient.registrations(request))?;
+    let reply =
+        ask!(session, &format!("list the registrations of {name}"), fresh, VitalsClient.registrations(request))?;
     Ok(reply.registrations.into_iter().rev().collect())
 }
 
-/// As a field of a page.
+/// Adds a component's recent starts to its record.
 pub(super) fn with_starts(record: Record, starts: &[RegistrationRow]) -> Record {
     let value = |start: &RegistrationRow| {
         Value::Object(vec![
@@ -107,7 +117,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The machine in one line, for the tree.
+/// Describes a component's host in one line, for `pflex topology`.
 pub(super) fn machine(component: &Component) -> String {
     let Some(host) = component.host.as_ref().filter(|host| !host.host_name.is_empty()) else { return String::new() };
     format!("{} ({}, {} cores, {})", host.host_name, host.os, host.cores, format_size(host.memory_bytes))
@@ -121,7 +131,7 @@ mod tests {
 
     #[test]
     fn ages_and_counters_are_short() {
-        let texts = ["now", "now", "1 s ago", "61 s ago", "2 min ago", "3 h ago", "9 d ago"];
+        let texts = ["now", "now", "1 s ago", "61 s ago", "2m ago", "3h ago", "9d ago"];
         assert_eq!([0, 999, 1_500, 61_000, 120_000, 3 * 3_600_000, 9 * 86_400_000].map(ago), texts);
         let oscillation_of = |minute, hour, day| Component {
             oscillation: Some(Oscillation { minute, hour, day }),
@@ -129,6 +139,6 @@ mod tests {
         };
         assert_eq!(oscillation(&oscillation_of(1, 4, 9)), "1/4/9");
         assert!(is_flapping(&oscillation_of(0, 3, 3)) && !is_flapping(&oscillation_of(2, 2, 9)));
-        assert_eq!(heard(&Component::default()), "", "a member that does not lead does not know");
+        assert_eq!(heard(&Component::default()), "", "only the leader knows the last heartbeat");
     }
 }

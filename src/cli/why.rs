@@ -1,6 +1,6 @@
-//! `pflex why`: which rule, fault or limit put an object in its state, with the log index.
+//! `pflex why`: explains which rule, fault or limit put an object in its state, and at which revision.
 
-use pflex_common::escape;
+use pflex_common::{display::state_label, escape};
 use pflex_proto::pb::{Cause, Explanation, WhyRequest, insight_client::InsightClient};
 
 use super::{Target, Tool, view::ViewArgs};
@@ -16,7 +16,7 @@ use crate::{
 pub(super) struct Args {
     #[command(flatten)]
     pub(super) target: Target,
-    /// What to explain: `cluster`, a noun and a name (`sds sds1`, `device 3`, `pg 1.17`), or a name alone.
+    /// The object to explain: `cluster`, a kind and a name (`sds sds1`, `device 3`, `pg 1.17`), or just a name.
     #[arg(required = true, num_args = 1..=2, value_name = "OBJECT")]
     object: Vec<String>,
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
         let request = WhyRequest { stale: fresh.is_stale(), object: object.clone() };
         let reply = ask!(session, &what, fresh, InsightClient.why(request))?;
         match tool.format(Format::Table) {
-            // Sentences do not fit in columns.
+            // Explanations are sentences, so they are printed as text instead of a table.
             Format::Table | Format::Wide => {
                 output::write_out(&reply.explanations.iter().map(page).collect::<Vec<_>>().join("\n"))
             }
@@ -47,14 +47,14 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
 }
 
 fn page(explanation: &Explanation) -> String {
-    let mut text = format!("{} is {}\n", explanation.object, escape::line(&explanation.state));
+    let mut text = format!("{} is {}\n", explanation.object, escape::line(state_label(&explanation.state)));
     for cause in &explanation.causes {
         text.push_str(&format!("  {}{}\n", escape::line(&cause.what), origin(cause)));
     }
     text
 }
 
-/// Which command, when and by whom, as far as that is known.
+/// The revision, time and author of a cause, as far as they are known.
 fn origin(cause: &Cause) -> String {
     match (cause.revision, cause.at_ms) {
         (0, _) => String::new(),

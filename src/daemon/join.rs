@@ -52,36 +52,37 @@ impl FromStr for Invitation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (token, mdm) = text.split_once('@').ok_or("write TOKEN@HOST:PORT, as it was printed")?;
+        let (token, mdm) =
+            text.split_once('@').ok_or("expected TOKEN@HOST:PORT, as printed by `pflex cluster join-token create`")?;
         let token =
             token.trim().parse().map_err(|error: pflex_proto::join_token::ParseJoinTokenError| error.to_string())?;
         Ok(Self { token, mdm: parse_members(mdm, "after the token").map_err(|failure| failure.to_string())? })
     }
 }
 
-/// What a process says when it joins. Everything else has a default, or is given by `--set`.
+/// Flags for joining a cluster. Other settings have defaults, or are given with `--set`.
 #[derive(clap::Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Joining a cluster")]
 pub(crate) struct JoinArgs {
-    /// Join with a token of `pflex cluster join-token create`, then run. Later starts need no token.
+    /// Join with a token from `pflex cluster join-token create`, then run. Later starts need no token.
     #[arg(long, value_name = "TOKEN@HOST:PORT", group = "source", requires = "data_dir")]
     join: Option<String>,
-    /// Where the process keeps what is its own: its identity, its certificates and its configuration.
+    /// Directory for the daemon's identity, certificates and configuration.
     #[arg(long, value_name = "DIR", requires = "join")]
     data_dir: Option<PathBuf>,
-    /// Where others reach this host [default: the address from which it reaches the MDM].
+    /// Address at which other hosts reach this one [default: the local address used to reach the MDM].
     #[arg(long, value_name = "HOST", requires = "join")]
     address: Option<String>,
 }
 
-/// What only a storage server says.
+/// Join flags that apply only to a storage server.
 #[derive(clap::Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Joining a cluster")]
 pub(crate) struct DeviceArgs {
-    /// A disk to store on: a file, made if it does not exist, or a raw disk, which must be blank. Once for each.
+    /// A storage device: a blank raw disk, or a file, which is created if missing. Repeat for each device.
     #[arg(long, value_name = "PATH", requires = "join")]
     device: Vec<PathBuf>,
-    /// The size of files that are made, like 100GiB.
+    /// Size of newly created device files, like 100GiB.
     #[arg(long, value_name = "SIZE", requires = "device", value_parser = parse_size)]
     device_size: Option<u64>,
 }
@@ -100,7 +101,7 @@ pub(super) fn settle(
     if !path.exists() {
         // Validate before the token is used up.
         if part == Part::Sds && devices.device.is_empty() {
-            let why = "an sds joins with at least one disk to store on";
+            let why = "a storage server needs at least one device to join";
             return Err(Failure::new(Exit::Usage, why).remedy("give --device PATH"));
         }
         let invitation = crate::text_file::secret(invitation)?.parse::<Invitation>();
@@ -119,7 +120,7 @@ pub(super) fn settle(
             .map_err(|error| Failure::io(&error, error.io().kind().into()))?;
         eprintln!("joined as {}; its configuration is {}", reply.name, path.display());
         if reply.waits_for_approval {
-            eprintln!("it may use volumes after `pflex sdc approve {}`", reply.name);
+            eprintln!("the client cannot use volumes until you run `pflex sdc approve {}`", reply.name);
         }
     }
     Ok(DaemonArgs { config: Some(path), ..args })
@@ -171,7 +172,10 @@ impl Joining<'_> {
             socket.local_addr()
         };
         let found = self.invitation.mdm.iter().find_map(|mdm| look(mdm).ok());
-        let unknown = || Failure::new(Exit::Usage, "cannot tell where others reach this host").remedy("give --address");
+        let unknown = || {
+            Failure::new(Exit::Usage, "cannot determine the address at which other hosts reach this one")
+                .remedy("give --address")
+        };
         Ok(match found.ok_or_else(unknown)?.ip() {
             std::net::IpAddr::V4(ip) => ip.to_string(),
             std::net::IpAddr::V6(ip) => format!("[{ip}]"),
@@ -186,7 +190,7 @@ impl Joining<'_> {
         match self.part {
             Part::Mdm => {
                 let cluster = ClusterId::from_slice(&reply.cluster_id)
-                    .map_err(|error| Failure::new(Exit::Failed, format!("join: the cluster's id: {error}")))?;
+                    .map_err(|error| Failure::new(Exit::Failed, format!("join: invalid cluster id: {error}")))?;
                 let id = i64::try_from(reply.id).unwrap_or(i64::MAX);
                 table.insert("cluster".into(), text(cluster));
                 table.insert("id".into(), Value::Integer(id));
@@ -256,7 +260,7 @@ pub(crate) fn make_private(dir: &Path) -> Result<(), Failure> {
         .recursive(true)
         .mode(0o700)
         .create(dir)
-        .map_err(|error| Failure::io(format!("make {}", dir.display()), error))
+        .map_err(|error| Failure::io(format!("create {}", dir.display()), error))
 }
 
 fn refused(part: Part, error: &MdmError) -> Failure {

@@ -6,7 +6,7 @@ use serde::{
     forward_to_deserialize_any,
 };
 
-/// The keys of `T` as they stand in a file; none if it is no struct.
+/// Returns the configuration keys of `T`; empty if it is not a struct.
 pub(super) fn of<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut keys: &'static [&'static str] = &[];
     // Deserialisation always fails, after recording the field names.
@@ -27,11 +27,11 @@ impl<'de> Deserializer<'de> for Asked<'_> {
         _: V,
     ) -> Result<V::Value, Error> {
         *self.0 = fields;
-        Err(Error::custom("there is nothing to read"))
+        Err(Error::custom("only the field names are recorded"))
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("it is no struct"))
+        Err(Error::custom("not a struct"))
     }
 
     forward_to_deserialize_any! {

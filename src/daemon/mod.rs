@@ -1,7 +1,7 @@
-//! `pflex mdm|sds|sdc|mgmt`: one daemon in this process, until SIGTERM or SIGINT.
+//! `pflex mdm|sds|sdc|mgmt`: runs one daemon in this process until SIGTERM or SIGINT.
 //!
-//! The component crates do the work; here is what all have alike: the configuration from file, variables and flags, the
-//! pid file, the log, signals, and an exit status that says why it ended.
+//! The component crates do the work. This module has what all daemons share: configuration from file, environment and
+//! flags, the pid file, logging, signals and the exit status.
 
 pub(crate) mod check;
 mod exit;
@@ -47,13 +47,13 @@ pub(crate) struct DaemonArgs {
     /// Run the daemon with this configuration.
     #[arg(long, value_name = "FILE", group = "source")]
     config: Option<PathBuf>,
-    /// Override a key of the file; wins over the variable PFLEX_<KIND>_<KEY>, which wins over the file.
+    /// Override a configuration key. Precedence: this flag, the variable PFLEX_<KIND>_<KEY>, the file.
     #[arg(long, value_name = "KEY=VALUE", requires = "source")]
     set: Vec<String>,
-    /// Become a session of its own, so that closing the terminal does not end it.
+    /// Start a new session, so that closing the terminal does not stop the daemon.
     #[arg(long, hide = true, requires = "source")]
     detach: bool,
-    /// Join if --join says so, read the configuration, and exit instead of running.
+    /// Join (with --join) and read the configuration, then exit instead of running.
     #[arg(long, requires = "source")]
     no_start: bool,
 }
@@ -82,8 +82,8 @@ pub(crate) struct SdcArgs {
 #[derive(clap::Args, Debug)]
 #[command(
     arg_required_else_help = true,
-    after_help = "A configuration with a `join` section instead of `members` (deploy/mdm-join.toml) makes an empty store \
-    and waits until\n`pflex cluster add-node` or `replace-node` names it.\n\n\
+    after_help = "With a `join` section instead of `members` (deploy/mdm-join.toml), the MDM creates an empty store \
+    and waits until\n`pflex cluster add-node` or `replace-node` adds it.\n\n\
     Example:\n  pflex mdm --config /etc/pflex/mdm.toml"
 )]
 pub(crate) struct MdmArgs {
@@ -171,7 +171,7 @@ pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
 /// Common process setup. The returned guards hold the pid file and keep telemetry running until the process exits.
 fn start(args: &DaemonArgs, settings: &Settings) -> Result<(Telemetry, Option<PidFile>), Failure> {
     if args.detach {
-        // Fails only for the leader of a process group, which then is no child of `up` and needs no new session.
+        // Fails only for a process group leader, which was not started by `up` and needs no new session.
         let _ = rustix::process::setsid();
     }
     let telemetry = telemetry::start(&format!("pflex-{}", settings.kind));
@@ -187,8 +187,8 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(Telemetry, Option<Pi
     Ok((telemetry, settings.pid_file.as_deref().map(PidFile::take).transpose()?))
 }
 
-/// A connection is a file, and an MDM or SDS has thousands; the usual soft limit of 1,024 is for programs that use
-/// `select`. Raised as far as the hard limit goes.
+/// Raises the open file limit to the hard limit. An MDM or SDS has thousands of connections; the usual soft limit of
+/// 1,024 exists for programs that use `select`.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     // If this fails, connections beyond the soft limit are refused, which the listeners log.
@@ -216,7 +216,7 @@ fn serve<E: Error + Send + Sync + 'static>(
         .build()
         .map_err(|error| Failure::io("start the runtime", error))?;
     let outcome = runtime.block_on(async {
-        let shutdown = shutdown::on_signal().map_err(|error| Failure::io("catch signals", error))?;
+        let shutdown = shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;
         tokio::spawn(notify::run(shutdown.clone()));
         pflex_credentials::maintain(kind, name, settings.mdms(), settings.data_dir().as_deref(), settings.tls.as_ref());
         daemon(shutdown).await.map_err(|error| ended(kind, &error))

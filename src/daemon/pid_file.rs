@@ -43,7 +43,7 @@ impl PidFile {
                     let pid = read_pid(&mut file).map_or(String::new(), |pid| format!(" as pid {pid}"));
                     return Err(Failure::new(
                         Exit::Conflict,
-                        format!("this daemon runs already{pid} (pid file {})", path.display()),
+                        format!("this daemon is already running{pid} (pid file {})", path.display()),
                     )
                     .remedy("stop it first"));
                 }
@@ -55,7 +55,7 @@ impl PidFile {
     }
 }
 
-/// A clean end leaves the file empty; the lock goes with the process in any case.
+/// Empties the file on a clean exit. The kernel releases the lock on any exit.
 impl Drop for PidFile {
     fn drop(&mut self) {
         drop(self.file.set_len(0));
@@ -89,7 +89,7 @@ impl Running {
         if !is_locked(&file).map_err(failed)? {
             return Ok(None);
         }
-        // A daemon locks first and writes its pid then, so an empty locked file is one that starts or ends right now.
+        // A daemon locks the file before writing its pid, so an empty locked file means it is starting or exiting.
         let Some(pid) = read_pid(&mut file) else { return Ok(None) };
         let Some(process) = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else {
             return Ok(None);
@@ -142,7 +142,7 @@ fn is_pflex(pid: i32) -> bool {
     is_pflex_command(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()))
 }
 
-/// A binary that was given another name is known by the arguments of a daemon.
+/// A renamed binary is recognised by its daemon arguments.
 fn is_pflex_command(command: &str) -> bool {
     let mut words = command.split('\0');
     let name = Path::new(words.next().unwrap_or_default()).file_name().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The four kinds of daemon, and where the package keeps the files of each.
+//! The four daemon roles, and the paths of their files in the Debian package.
 
 use std::{fmt, path::PathBuf};
 
@@ -31,7 +31,7 @@ impl Role {
         format!("pflex-{self}.service")
     }
 
-    /// The configuration that the unit reads.
+    /// Returns the path of the configuration that the systemd unit reads.
     pub(crate) fn system_config(self) -> PathBuf {
         format!("/etc/pflex/{self}.toml").into()
     }
@@ -40,7 +40,7 @@ impl Role {
         format!("/var/lib/pflex/{self}").into()
     }
 
-    /// Where joining writes the configuration.
+    /// Returns the path of the configuration that `--join` writes.
     pub(crate) fn joined_config(self) -> PathBuf {
         self.system_data_dir().join(format!("{self}.toml"))
     }

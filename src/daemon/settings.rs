@@ -45,7 +45,7 @@ pub(crate) struct Settings {
     pub(super) data_plane: DataPlane,
     /// Environment variables with this daemon's prefix that match no setting.
     pub(super) ignored: Vec<String>,
-    /// The daemon exits once it has read all this.
+    /// Exit after reading the configuration (`--no-start`).
     pub(super) no_start: bool,
     pub(super) table: Table,
     pub(super) source: Source,
@@ -61,7 +61,7 @@ impl Settings {
         mdm: Option<String>,
     ) -> Result<Self, Failure> {
         let Some(path) = &args.config else {
-            return Err(Failure::new(Exit::Usage, format!("pflex {kind} needs a verb or --config FILE"))
+            return Err(Failure::new(Exit::Usage, format!("pflex {kind} needs a subcommand or --config FILE"))
                 .remedy(format!("see `pflex {kind} --help`")));
         };
         let mut settings = Self::read_text(kind, path)?;
@@ -149,7 +149,7 @@ impl Settings {
         devices.map_while(|device| device.get("path")?.as_str().map(PathBuf::from)).collect()
     }
 
-    /// Where a port such as `api` or `management` is bound, and the key that says so; none if it is left to its default.
+    /// Returns the key and bind address of a port such as `api` or `management`; `None` if it has its default.
     pub(crate) fn listener(&self, port: &str) -> Option<(String, Endpoint)> {
         let top = |key: String| self.table.get(&key).map(|value| (key, value));
         let joined = || Some((format!("join.{port}"), self.table.get("join")?.get(port)?));
@@ -177,7 +177,7 @@ impl Settings {
         match self.table.remove(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(_) => Err(self.problem(format!("`{key}` is not a text; write it in quotes"))),
+            Some(_) => Err(self.problem(format!("`{key}` must be a string; write it in quotes"))),
         }
     }
 
@@ -199,7 +199,7 @@ impl Settings {
         let mut ours = Vec::new();
         for (name, value) in variables {
             let Some(key) = name.strip_prefix(&prefix).map(str::to_lowercase) else { continue };
-            // Kubernetes sets PFLEX_SDC_PORT=tcp://... beside a service `pflex-sdc`, and others of the kind.
+            // Kubernetes sets variables such as PFLEX_SDC_PORT=tcp://... for a service named `pflex-sdc`.
             let present = spelling::present(self.kind, &key);
             if OF_ALL.contains(&present) || keys.contains(&present) {
                 ours.push((name, key, value_of(&value)));
@@ -228,7 +228,7 @@ impl Settings {
         for (written, key, value) in source {
             let key = spelling::present(self.kind, &key).to_owned();
             if let Some(other) = spelled.insert(key.clone(), written.clone()).filter(|other| *other != written) {
-                return Err(format!("{other} and {written} are two spellings of one key; keep that of `{key}`"));
+                return Err(format!("{other} and {written} are two spellings of one key; keep only `{key}`"));
             }
             let mut value = at_home(value, home.as_deref());
             convert_units(&key, &mut value);
@@ -249,7 +249,8 @@ fn failure(kind: &str, path: &Path, problem: &Problem) -> Failure {
     Failure::new(Exit::Usage, format!("configuration {} {place}: {problem}", path.display()))
 }
 
-/// A key that ends in a unit, such as `_bytes` or `_s`, also takes a size or a time as the command line does.
+/// Converts a size or duration with units, as on the command line, for keys that end in a unit such as `_bytes` or
+/// `_s`.
 fn convert_units(key: &str, value: &mut Value) {
     if let Some(number) = value.as_str().and_then(|text| config_value(key, text)) {
         *value = Value::Integer(number);
@@ -260,7 +261,7 @@ fn convert_units(key: &str, value: &mut Value) {
     }
 }
 
-/// `~` at the beginning of a path is the home directory, as in a shell. Nothing but a path begins so.
+/// Expands a leading `~` to the home directory, as a shell does. Only paths can begin with it.
 fn at_home(value: Value, home: Option<&str>) -> Value {
     let Some(home) = home else { return value };
     match value {
@@ -276,7 +277,7 @@ fn at_home(value: Value, home: Option<&str>) -> Value {
     }
 }
 
-/// Numbers, booleans, arrays and tables are written as in TOML; whatever is none of these is a text and needs no quotes.
+/// Parses an override as a TOML number, boolean, array or table; anything else is a string and needs no quotes.
 fn value_of(text: &str) -> Value {
     let parsed = format!("value = {text}").parse::<Table>().ok().and_then(|mut table| table.remove("value"));
     match parsed {
@@ -338,7 +339,7 @@ mod tests {
         }
     }
 
-    /// Every key that such a file could have; the daemon's own type must take all of it.
+    /// Uses every key that such a file could have; the daemon must accept them all.
     #[test]
     fn an_mdms_file_of_an_earlier_build_is_read_whole() {
         let text = r#"

@@ -1,10 +1,10 @@
 //! Legacy spellings of MDM configuration keys. They stay supported, because deployed files use them. Pure.
 
-/// The older spelling, and the present one.
+/// Pairs of legacy and current key names.
 const OLDER: [(&str, &str); 4] =
     [("dir", "data_dir"), ("listen-api", "listen_api"), ("listen-raft", "listen_raft"), ("pid-file", "pid_file")];
 
-/// The present spelling of a key of this kind of daemon.
+/// Returns the current name of a configuration key.
 pub(super) fn present<'a>(kind: &str, key: &'a str) -> &'a str {
     let older = OLDER.iter().find(|(older, _)| kind == "mdm" && *older == key);
     older.map_or(key, |(_, present)| present)

@@ -24,7 +24,7 @@ const LAST_WORDS_BYTES: u64 = 16 << 10;
 /// files.
 const PASSED_ON: [&str; 4] = ["PFLEX_LOG", "PFLEX_LOG_FORMAT", "PFLEX_METRICS_EVERY_VOLUME", "PFLEX_TRACE_SLOW_MS"];
 
-/// A process of this run.
+/// A daemon that this `up` started.
 struct Started {
     process: Process,
     child: Child,
@@ -60,7 +60,7 @@ impl Started {
     }
 }
 
-/// All processes of this run.
+/// All daemons that this `up` started.
 #[derive(Default)]
 pub(super) struct Children(Vec<Started>);
 
@@ -96,7 +96,7 @@ impl Children {
         self.0.retain_mut(|started| match started.look(layout) {
             Ok(Now::Runs) => true,
             Ok(Now::Replaced { pid }) => {
-                eprintln!("{} runs already, as pid {pid}", started.process);
+                eprintln!("{} is already running as pid {pid}", started.process);
                 false
             }
             Err(why) => {
@@ -112,7 +112,7 @@ impl Children {
         let mut ended = Vec::new();
         self.0.retain_mut(|started| match started.child.try_wait() {
             Ok(Some(status)) => {
-                ended.push(format!("{} ended ({status}); `pflex up` starts it again", started.process));
+                ended.push(format!("{} exited ({status}); run `pflex up` to restart it", started.process));
                 false
             }
             Ok(None) | Err(_) => true,
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(last_words(&dir.path().join("none"), 0), None);
     }
 
-    /// A daemon of this run that has ended with `status`.
+    /// Returns a child that has exited with `status`.
     fn ended(process: Process, status: &str) -> Started {
         let mut child = Command::new("sh").args(["-c", &format!("exit {status}")]).spawn().unwrap();
         child.wait().unwrap();
@@ -232,7 +232,7 @@ mod tests {
         let refused = Children(vec![ended(process, "4")]).check(&layout).unwrap_err();
         assert_eq!(refused.exit(), Exit::Conflict, "nobody else runs: it was refused for another reason");
 
-        // This test's own process plays the daemon that was there first.
+        // The test process stands in for the daemon that won the race.
         let _first = crate::daemon::PidFile::take(&layout.pid_file(process)).unwrap();
         let mut children = Children(vec![ended(process, "4")]);
         children.check(&layout).unwrap();

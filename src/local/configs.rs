@@ -1,5 +1,5 @@
-//! The configuration file of each process, as `up` writes it. Written once, when the process is new, and read by the
-//! daemon at each start: what an operator changes there stays changed.
+//! Generates each daemon's configuration file for `up`. A file is written only when its daemon is first created, so an
+//! operator's edits are kept.
 
 use pflex_common::{durable, net::Endpoint};
 use pflex_mdm::daemon::{Limits, MdmConfigFile, MemberFile};
@@ -12,11 +12,11 @@ use super::{
 };
 use crate::{daemon::PID_FILE, error::Failure};
 
-const HEADER: &str = "# Written by `pflex up` when this process was new; it is not written again.\n";
-/// The longest path that Linux takes for a unix socket.
+const HEADER: &str = "# Generated once by `pflex up`; your edits are kept.\n";
+/// Linux's limit on the length of a unix socket path.
 const MOST_SOCKET_PATH_BYTES: usize = 107;
 
-/// Writes the file of a new process.
+/// Writes the configuration file of a new daemon.
 pub(super) fn write(layout: &Layout, marker: &Marker, process: Process) -> Result<(), Failure> {
     let path = layout.config_file(process);
     let mut table = match process.kind {

@@ -32,7 +32,7 @@ pub(super) async fn start(
     match until_serving(layout, marker, children).await {
         Ok(address) => Some(with_code(address, session).await),
         Err(failure) => {
-            eprintln!("warning: the cluster runs without its console: {failure}");
+            eprintln!("warning: the cluster is running without its console: {failure}");
             None
         }
     }
@@ -52,7 +52,7 @@ async fn until_serving(layout: &Layout, marker: &Marker, children: &mut Children
     while TcpStream::connect(endpoint.to_string()).await.is_err() {
         children.check(layout)?;
         if Instant::now() > deadline {
-            return Err(Failure::new(Exit::TimedOut, format!("it does not serve at {endpoint}")));
+            return Err(Failure::new(Exit::TimedOut, format!("the console is not serving at {endpoint}")));
         }
         sleep(LOOK_EVERY).await;
     }
@@ -63,7 +63,7 @@ async fn until_serving(layout: &Layout, marker: &Marker, children: &mut Children
 /// in.
 async fn with_code(address: String, session: &Session) -> String {
     let request = CreateLoginCodeRequest {};
-    match ask!(session, "make a login code", Freshness::Linearizable, UsersClient.create_login_code(request)) {
+    match ask!(session, "create a login code", Freshness::Linearizable, UsersClient.create_login_code(request)) {
         Ok(reply) => format!("{address}login?code={}", reply.code),
         Err(_) => address,
     }

@@ -34,7 +34,7 @@ pub(super) fn enter(file: &mut ContextFile, default: Option<&Path>, dir: &Path, 
         Ok(None) => file.insert(LOCAL, mdm.to_vec()),
         // Repair `local`, which older builds overwrote with any cluster's MDMs.
         Ok(Some(own)) => file.insert(LOCAL, own),
-        // The marker is unreadable, probably from a newer build: leave `local` alone.
+        // `cluster.toml` is unreadable, probably from a newer build: leave `local` alone.
         Err(_) => {}
     }
     let name = name_of(default, dir);
@@ -55,14 +55,14 @@ pub(crate) fn directory_warning(cluster_id: &str) -> Option<String> {
     marker.layout(dir).warning()
 }
 
-/// Where the console of the cluster with these MDMs is, if `up` made it on this host.
+/// Returns the console address of the cluster with these MDMs, if `up` created it on this host.
 pub(crate) fn console_of(mdm: &[Endpoint]) -> Option<Endpoint> {
     let mut layouts = made_here().map(|(dir, marker)| (marker.layout(dir), marker.counts().mdm));
     let (layout, _) = layouts.find(|(layout, mdms)| layout.mdm_members(*mdms).iter().any(|one| mdm.contains(one)))?;
     Some(layout.port(layout.console(), "console"))
 }
 
-/// The directory of the cluster with these MDMs, if `up` made it on this host.
+/// Returns the directory of the cluster with these MDMs, if `up` created it on this host.
 pub(crate) fn directory_of(mdm: &[Endpoint]) -> Option<PathBuf> {
     made_here().find_map(|(dir, marker)| {
         let members = marker.layout(dir.clone()).mdm_members(marker.counts().mdm);
@@ -138,7 +138,7 @@ mod tests {
         let (default, other) = (home.path().join("default"), real(home.path()).join("other"));
         let (own, others) = (found(&default, 0), found(&other, 100));
         let mut file = ContextFile::default();
-        // As an earlier build left it.
+        // Older builds overwrote `local` like this.
         file.set(LOCAL, others.clone());
         let entered = enter(&mut file, Some(&default), &other, &others);
         assert_eq!(entered, Entered { name: other.display().to_string(), before: Some(LOCAL.to_owned()) });

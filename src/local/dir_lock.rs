@@ -18,7 +18,7 @@ pub(super) struct DirLock {
 }
 
 impl DirLock {
-    /// Makes the directory if there is none, and locks it.
+    /// Creates the directory if needed, and locks it.
     pub(super) fn take(dir: &Path) -> Result<Self, Failure> {
         let created = !dir.exists();
         fs::create_dir_all(dir).map_err(|error| Failure::io(format!("create {}", dir.display()), error))?;
@@ -35,15 +35,16 @@ impl DirLock {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(failed)?;
         match file.try_lock() {
             Ok(()) => Ok(Self { dir: dir.to_owned(), created, _file: file }),
-            Err(TryLockError::WouldBlock) => {
-                Err(Failure::new(Exit::Conflict, format!("another `pflex up` or `down` works on {}", dir.display()))
-                    .remedy("wait until it is done"))
-            }
+            Err(TryLockError::WouldBlock) => Err(Failure::new(
+                Exit::Conflict,
+                format!("another `pflex up` or `down` is running in {}", dir.display()),
+            )
+            .remedy("wait until it is done")),
             Err(TryLockError::Error(error)) => Err(failed(error)),
         }
     }
 
-    /// Takes the lock file away, and the directory if this lock made it and nothing else is in it.
+    /// Removes the lock file, and the directory if this lock created it and it is empty.
     pub(super) fn undo(self) {
         drop(fs::remove_file(self.dir.join(FILE)));
         if self.created {
@@ -51,7 +52,7 @@ impl DirLock {
         }
     }
 
-    /// Takes the lock file away, and the directory if nothing else is in it.
+    /// Removes the lock file, and the directory if it is empty.
     pub(super) fn wipe(mut self) {
         self.created = true;
         self.undo();

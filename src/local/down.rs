@@ -31,10 +31,10 @@ const KILL_WAIT: Duration = Duration::from_secs(5);
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  pflex down\n  pflex down --dir /srv/pflex --wipe --yes")]
 pub(crate) struct DownArgs {
-    /// Where the cluster lives [default: ~/.local/share/pflex/local].
+    /// The cluster's directory [default: ~/.local/share/pflex/local].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Remove its data too, after asking.
+    /// Also delete the cluster's data, after confirmation.
     #[arg(long)]
     wipe: bool,
     #[command(flatten)]
@@ -44,7 +44,7 @@ pub(crate) struct DownArgs {
 pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     let dir = cluster_dir(args.dir)?;
     let nothing = || {
-        Failure::new(Exit::NotFound, format!("{} holds no cluster of `pflex up`", dir.display()))
+        Failure::new(Exit::NotFound, format!("{} contains no cluster created by `pflex up`", dir.display()))
             .remedy("name its directory with --dir")
     };
     // Checked first, because locking would create the directory.
@@ -68,9 +68,9 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     if args.wipe {
         wipe(&layout, &marker, &processes)?;
         lock.wipe();
-        eprintln!("the cluster in {} is gone", dir.display());
+        eprintln!("the cluster in {} was removed", dir.display());
     } else {
-        eprintln!("the cluster in {} is stopped; {} continues it", dir.display(), up_again(&dir));
+        eprintln!("the cluster in {} is stopped; restart it with {}", dir.display(), up_again(&dir));
     }
     Ok(())
 }
@@ -91,24 +91,24 @@ pub(super) fn stop(layout: &Layout, processes: &[Process], patience: Duration) -
                 eprintln!("{process} stopped");
                 continue;
             }
-            eprintln!("{process} (pid {}) did not end within {}: killing it", found.pid(), format_duration(patience));
+            eprintln!("{process} (pid {}) did not exit within {}; killing it", found.pid(), format_duration(patience));
             found.signal(Signal::KILL)?;
             if !found.wait(KILL_WAIT)? {
                 return Err(Failure::new(Exit::TimedOut, format!("{process} (pid {}) cannot be killed", found.pid()))
-                    .remedy("it hangs in the kernel, perhaps on its disk; look at its log and at dmesg"));
+                    .remedy("it is stuck in the kernel, probably in disk IO; check its log and dmesg"));
             }
         }
     }
     Ok(())
 }
 
-/// Removes what `up` made and nothing else: the directory may hold files of others.
+/// Removes only what `up` created: the directory may contain unrelated files.
 fn wipe(layout: &Layout, marker: &Marker, processes: &[Process]) -> Result<(), Failure> {
     for process in processes {
         remove(&layout.process_dir(*process))?;
     }
     let members = layout.mdm_members(marker.counts().mdm);
-    // The marker goes last: until then `down --wipe` can be run again.
+    // `cluster.toml` is removed last, so that an interrupted `down --wipe` can be repeated.
     let path = layout.dir().join(marker::FILE);
     fs::remove_file(&path).map_err(|error| Failure::io(format!("remove {}", path.display()), error))?;
     // Context clean-up is best effort: the data is already removed.

@@ -1,8 +1,8 @@
-//! Where the processes of a local cluster live: names, directories and ports. Pure.
+//! The names, directories and ports of a local cluster's processes. Pure.
 //!
-//! A process is called what its object in the cluster is called, counted from 1, and so is its directory: `sds1/` has server
-//! `sds1`. Only clusters that were made by an earlier build count their directories from 0. Ports are those of "Processes and
-//! ports" in docs/ARCHITECTURE.md plus the offset.
+//! A process and its directory are named after its cluster object, numbered from 1: `sds1/` holds server `sds1`.
+//! Clusters created by older builds number their directories from 0. Ports are those of "Processes and ports" in
+//! docs/ARCHITECTURE.md plus the offset.
 
 use std::{
     fmt,
@@ -15,7 +15,7 @@ use crate::error::{Exit, Failure};
 
 /// The address of all listeners: the cluster of `up` is local to one host, and unencrypted.
 pub(crate) const HOST: &str = "127.0.0.1";
-/// An SDS's ports run from 9100, 9200 and 9700 on, and an SDC's and MDM's up to 9099: more would collide.
+/// SDS port ranges start at 9100, 9200 and 9700, and SDC and MDM ports end at 9099; more servers would collide.
 pub(super) const MOST_SERVERS: u32 = 100;
 /// Bounded by the port scheme, like the number of servers.
 pub(super) const MOST_CLIENTS: u32 = 100;
@@ -77,7 +77,7 @@ impl Process {
     }
 }
 
-/// For people: its name, and its directory if that has another one.
+/// Shows the process's name, and its directory if that is named differently.
 impl fmt::Display for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name())?;
@@ -144,7 +144,9 @@ impl Layout {
             Directories::FromOne => None,
             Directories::FromZero => {
                 let dir = self.dir.display();
-                Some(format!("{dir} counts its directories from 0: {dir}/sds0 has server sds1, {dir}/sds1 has sds2"))
+                Some(format!(
+                    "{dir} numbers its directories from 0: {dir}/sds0 holds server sds1, {dir}/sds1 holds sds2"
+                ))
             }
         }
     }
@@ -195,11 +197,11 @@ impl Layout {
         spread.iter().map(|(plane, base, step)| (*plane, Endpoint::new(HOST, port(*base, *step)))).collect()
     }
 
-    /// One port of a process. Asking for a plane the kind does not have is a bug here.
+    /// Returns one port of a process. Panics if this kind of daemon has no such port.
     pub(super) fn port(&self, process: Process, plane: &str) -> Endpoint {
         let ports = self.ports(process);
         let found = ports.into_iter().find(|(name, _)| *name == plane);
-        found.map(|(_, endpoint)| endpoint).expect("callers name planes that this kind has")
+        found.map(|(_, endpoint)| endpoint).expect("callers only request ports that this kind of daemon has")
     }
 
     /// The client API of each MDM.
@@ -213,7 +215,7 @@ impl Layout {
     }
 }
 
-/// Refuses counts that cannot be served.
+/// Rejects daemon counts that a local cluster does not support.
 pub(super) fn check_counts(counts: Counts) -> Result<Counts, Failure> {
     let usage = |what: String, remedy: &str| Err(Failure::new(Exit::Usage, what).remedy(remedy));
     if ![1, 3, 5].contains(&counts.mdm) {
@@ -278,7 +280,7 @@ mod tests {
         let second = layout.process(Kind::Sds, 2);
         assert_eq!((second.name(), second.to_string()), ("sds2".into(), "sds2 (in sds1/)".into()));
         assert_eq!(layout.process_dir(second), Path::new("/d/sds1"));
-        assert!(layout.warning().unwrap().contains("/d/sds1 has sds2"));
+        assert!(layout.warning().unwrap().contains("/d/sds1 holds sds2"));
     }
 
     #[test]

@@ -13,15 +13,15 @@
 //! stores = ["91d2...", ...]
 //! made = ["mdm1", "mdm2", ...]
 //! ```
-//! `otlp` stands there, too, once a collector was named, and `removed`, the directories of servers and clients that were removed from
-//! the cluster.
+//! Optional keys are `otlp`, the collector's endpoint, and `removed`, the directories of servers and clients that were
+//! removed from the cluster.
 //!
-//! `made` names the directories of the processes whose store was made. It never shrinks: a store that is named here and is
-//! missing was lost, and an MDM's is then not made again (S18).
+//! `made` lists the directories of the processes whose store was created. It never shrinks: a listed store that is
+//! missing was lost, and a lost MDM store is never recreated (S18).
 //!
-//! In format 1 directories count from 0. A cluster keeps the format that it was made with, and so its directories, and the
-//! build that made it can go on with it. One that knows only format 1 must refuse format 2: it would look for the first MDM's
-//! store in `mdm0`, not find it, and make it again.
+//! Format 1 numbers directories from 0. A cluster keeps its original format and directories, so the build that created
+//! it can still run it. A build that knows only format 1 must reject format 2: it would not find the first MDM's store
+//! in `mdm0`, and would recreate it.
 
 use std::{
     collections::BTreeSet,
@@ -39,14 +39,14 @@ use super::{
 };
 use crate::error::{Exit, Failure, one_line};
 
-/// The name of the file.
+/// The file's name within the cluster directory.
 pub(super) const FILE: &str = "cluster.toml";
 /// The newest format this version knows, which new clusters get.
 const FORMAT: u32 = 2;
-/// The last one whose directories count from 0.
+/// The last format whose directories are numbered from 0.
 const FORMAT_FROM_ZERO: u32 = 1;
 
-/// The file as it stands on disk.
+/// The contents of `cluster.toml`.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub(super) struct Marker {
     format: u32,
@@ -85,7 +85,7 @@ struct FormatOnly {
 }
 
 impl Marker {
-    /// A new cluster; `new_uuid` makes its identities.
+    /// Describes a new cluster; `new_uuid` generates its cluster and store ids.
     pub(super) fn new(plan: &Plan, new_uuid: impl Fn() -> Uuid) -> Self {
         let Plan { counts: Counts { mdm, sds, sdc }, port_offset, device_size_bytes, devices } = *plan;
         Self {
@@ -136,7 +136,7 @@ impl Marker {
         self.removed.insert(process.directory());
     }
 
-    /// The marker of `dir`; none if it has none.
+    /// Loads `cluster.toml` from `dir`; `None` if there is none.
     pub(super) fn load(dir: &Path) -> Result<Option<Self>, Failure> {
         let path = dir.join(FILE);
         let read = durable::read_if_exists(&path);
@@ -155,7 +155,7 @@ impl Marker {
                 Exit::Conflict,
                 format!("{} has format {format}, this version reads up to {FORMAT}", path.display()),
             )
-            .remedy("start the version of pflex that wrote it, or give another --dir"));
+            .remedy("use the pflex release that wrote it, or give another --dir"));
         }
         let marker: Self = toml::from_str(text).map_err(damaged)?;
         if marker.stores.len() != marker.mdm as usize {
@@ -165,7 +165,7 @@ impl Marker {
     }
 
     pub(super) fn save(&self, dir: &Path) -> Result<(), Failure> {
-        let text = toml::to_string(self).expect("the types of this file are those of TOML");
+        let text = toml::to_string(self).expect("the cluster file serializes to TOML");
         durable::replace(&dir.join(FILE), text.as_bytes())
             .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))
     }

@@ -27,7 +27,7 @@ pub(crate) use up::{UpArgs, up};
 
 use crate::{context::xdg_dir, error::Failure};
 
-/// `--dir`, else `~/.local/share/pflex/local`; absolute, because daemons run elsewhere.
+/// Returns `--dir` or `~/.local/share/pflex/local`, made absolute because daemons have another working directory.
 fn cluster_dir(flag: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let dir = match flag {
         Some(dir) => dir,

@@ -1,5 +1,5 @@
-//! Whether an NBD export can be opened, asked as a client would: fixed newstyle, `NBD_OPT_INFO` (NBD protocol document,
-//! "Option types"). `up` prints an address only after it answered.
+//! Checks whether an NBD export can be opened, using fixed newstyle negotiation and `NBD_OPT_INFO` (NBD protocol
+//! document, "Option types"). `up` prints an export's URI only after this succeeds.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -15,9 +15,9 @@ const FIXED_NEWSTYLE: u32 = 1;
 const OPT_ABORT: u32 = 2;
 const OPT_INFO: u32 = 6;
 const REP_ACK: u32 = 1;
-/// Replies with this bit set are refusals.
+/// Replies with this bit set are errors.
 const REP_ERROR: u32 = 1 << 31;
-/// No reply to `NBD_OPT_INFO` is longer.
+/// Upper bound on a reply to `NBD_OPT_INFO`.
 const MOST_REPLY_BYTES: u32 = 64 << 10;
 
 /// Returns whether the server at `address` would open `export`.
@@ -25,7 +25,7 @@ pub(crate) fn is_open(address: SocketAddr, export: &str) -> io::Result<bool> {
     refusal(address, export).map(|refusal| refusal.is_none())
 }
 
-/// The message with which the server at `address` refuses `export`; none if it would open it.
+/// Returns the error with which the server at `address` rejects `export`; `None` if it accepts it.
 pub(crate) fn refusal(address: SocketAddr, export: &str) -> io::Result<Option<String>> {
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -33,7 +33,7 @@ pub(crate) fn refusal(address: SocketAddr, export: &str) -> io::Result<Option<St
     let mut greeting = [0; 18];
     stream.read_exact(&mut greeting)?;
     if &greeting[..8] != INIT_MAGIC || &greeting[8..16] != OPTION_MAGIC {
-        return Err(io::Error::other("it speaks no fixed newstyle NBD"));
+        return Err(io::Error::other("the server does not support fixed newstyle NBD negotiation"));
     }
     stream.write_all(&FIXED_NEWSTYLE.to_be_bytes())?;
     let mut wish = (export.len() as u32).to_be_bytes().to_vec();
@@ -67,7 +67,7 @@ fn read_reply(stream: &mut TcpStream) -> io::Result<(u32, Vec<u8>)> {
     let magic = u64::from_be_bytes(header[..8].try_into().expect("eight bytes"));
     let length = word(16);
     if magic != REPLY_MAGIC || length > MOST_REPLY_BYTES {
-        return Err(io::Error::other("its reply is no NBD"));
+        return Err(io::Error::other("the server's reply is not valid NBD"));
     }
     let mut payload = vec![0; length as usize];
     stream.read_exact(&mut payload)?;

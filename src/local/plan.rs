@@ -52,13 +52,16 @@ pub(super) fn plan(existing: Option<&Marker>, wishes: Wishes) -> Result<Plan, Fa
         Some(marker) => continued(marker, wishes)?,
     };
     if plan.port_offset > MOST_OFFSET {
-        return Err(Failure::new(Exit::Usage, format!("--port-offset {}: ports end at 65535", plan.port_offset))
+        return Err(Failure::new(Exit::Usage, format!("--port-offset {}: ports would exceed 65535", plan.port_offset))
             .remedy(format!("give at most {MOST_OFFSET}")));
     }
     if plan.device_size_bytes < LEAST_DEVICE_SIZE_BYTES || plan.device_size_bytes % (1 << 20) != 0 {
         return Err(Failure::new(
             Exit::Usage,
-            format!("--device-size {}: a device has at least 1GiB and whole MiB", plan.device_size_bytes),
+            format!(
+                "--device-size {}: a device must be at least 1GiB and a multiple of 1MiB",
+                format_size(plan.device_size_bytes)
+            ),
         )
         .remedy("give another size"));
     }
@@ -88,33 +91,37 @@ fn continued(marker: &Marker, wishes: Wishes) -> Result<Plan, Failure> {
     let settled = |what: String, remedy: &str| Failure::new(Exit::Conflict, what).remedy(remedy);
     if let Some(mdm) = wishes.mdm.filter(|mdm| *mdm != has.mdm) {
         return Err(settled(
-            format!("--mdm {mdm}: this cluster has {} MDMs, and a quorum is changed online only", has.mdm),
+            format!(
+                "--mdm {mdm}: this cluster has {} MDMs, and only `pflex cluster add-node` or `remove-node` changes \
+                 that",
+                has.mdm
+            ),
             "leave out --mdm, or give another --dir",
         ));
     }
     if let Some(offset) = wishes.port_offset.filter(|offset| *offset != marker.port_offset) {
         return Err(settled(
-            format!("--port-offset {offset}: this cluster was made with {}", marker.port_offset),
+            format!("--port-offset {offset}: this cluster was created with offset {}", marker.port_offset),
             "leave out --port-offset, or give another --dir",
         ));
     }
     if let Some(size) = wishes.device_size_bytes.filter(|size| *size != marker.device_size_bytes) {
         let made = format_size(marker.device_size_bytes);
         return Err(settled(
-            format!("--device-size {}: the devices of this cluster have {made}", format_size(size)),
+            format!("--device-size {}: this cluster's devices are {made} each", format_size(size)),
             "leave out --device-size, or give another --dir",
         ));
     }
     if let Some(devices) = wishes.devices.filter(|devices| *devices != marker.devices) {
         return Err(settled(
             format!("--devices {devices}: the servers of this cluster have {} each", marker.devices),
-            "leave out --devices, or add a [[device]] to the configuration of a server and start it again",
+            "leave out --devices, or add a [[device]] to a server's configuration and restart it",
         ));
     }
     let grown = |flag: &str, wish: Option<u32>, has: u32| match wish {
         Some(wish) if wish < has => Err(settled(
-            format!("--{flag} {wish}: this cluster has {has}, and `up` takes none away"),
-            "remove one by name with `sds remove` or `sdc remove`",
+            format!("--{flag} {wish}: this cluster has {has}, and `up` never removes any"),
+            "remove one with `pflex sds remove` or `pflex sdc remove`",
         )),
         wish => Ok(wish.unwrap_or(has)),
     };

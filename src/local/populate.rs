@@ -1,13 +1,13 @@
 //! Creates a new cluster's domain, servers, clients, pool and mapped volume, and waits until it is healthy.
 //!
-//! Every step may be repeated: objects are made with "if it does not exist", so an `up` that was interrupted is finished
-//! by the next one.
+//! Every step is idempotent, so the next `up` completes an interrupted one.
 
 use std::{
     collections::BTreeSet,
     time::{Duration, Instant},
 };
 
+use pflex_common::display::state_label;
 use pflex_proto::pb::{
     Access, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest, CreateSdcRequest,
     CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, SdsRow, SdsStats, SetAccessRequest,
@@ -30,7 +30,7 @@ pub(super) const DOMAIN: &str = "default";
 pub(super) const POOL: &str = "default";
 pub(super) const VOLUME: &str = "demo";
 pub(super) const VOLUME_BYTES: u64 = 1 << 30;
-/// Two copies, or one where there is only one server.
+/// The pool's replica count, unless there is only one server.
 const COPIES: u32 = 2;
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -45,7 +45,7 @@ pub(super) async fn create_domain(session: &Session) -> Result<(), Failure> {
 
 /// Adds a server to the domain.
 pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Failure> {
-    let what = format!("add SDS {name}");
+    let what = format!("add server {name}");
     let request = CreateSdsRequest {
         request: None,
         name,
@@ -58,7 +58,7 @@ pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Fa
 
 /// Adds a client.
 pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Failure> {
-    let what = format!("add SDC {name}");
+    let what = format!("add client {name}");
     let request = CreateSdcRequest { request: None, name, if_not_exists: true };
     change!(session, &what, AdminClient.create_sdc(request)).map(drop)
 }
@@ -139,7 +139,8 @@ impl Waiting<'_> {
         loop {
             self.children.check(self.layout)?;
             let request = ClusterStatusRequest { stale: false };
-            let looked = ask!(session, "look at the cluster", Freshness::Linearizable, ClusterClient.status(request));
+            let looked =
+                ask!(session, "read the cluster status", Freshness::Linearizable, ClusterClient.status(request));
             match looked {
                 Ok(status) => match good(&status) {
                     Ok(()) => return Ok(status),
@@ -173,7 +174,7 @@ impl Waiting<'_> {
                     all.extend(opened);
                     break;
                 }
-                self.pause((Exit::TimedOut, format!("{process} does not serve at {endpoint} yet"))).await?;
+                self.pause((Exit::TimedOut, format!("{process} is not serving at {endpoint} yet"))).await?;
             }
         }
         Ok(all)
@@ -191,7 +192,7 @@ impl Waiting<'_> {
         loop {
             self.children.check(self.layout)?;
             let request = ListRequest { stale: false, name: String::new() };
-            let looked = ask!(session, "look at the servers", Freshness::Linearizable, AdminClient.list_sds(request));
+            let looked = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request));
             let missing = match looked {
                 Ok(reply) => match all_serving(&reply.sds, servers).and_then(|()| all_known(&reply.sds, opened)) {
                     Ok(()) => return Ok(()),
@@ -234,8 +235,8 @@ impl Waiting<'_> {
 /// Checks that there is a leader and every MDM is up.
 pub(super) fn quorum_complete(status: &ClusterStatus) -> Result<(), String> {
     match status.members.iter().find(|member| member.state != "up") {
-        _ if status.leader == 0 => Err("no MDM leads".to_owned()),
-        Some(member) => Err(format!("mdm {} is {}", member.id, member.state)),
+        _ if status.leader == 0 => Err("there is no MDM leader".to_owned()),
+        Some(member) => Err(format!("MDM {} is {}", member.id, member.state)),
         None => Ok(()),
     }
 }
@@ -245,21 +246,21 @@ pub(super) fn all_active(status: &ClusterStatus, names: &[String]) -> Result<(),
     for name in names {
         match status.components.iter().find(|component| component.name == *name) {
             Some(component) if component.status == "ACTIVE" => {}
-            Some(component) => return Err(format!("{name} is {}", component.status)),
+            Some(component) => return Err(format!("{name} is {}", state_label(&component.status))),
             None => return Err(format!("{name} has not registered")),
         }
     }
     Ok(())
 }
 
-/// Checks that each server is alive and has a device.
+/// Checks that each server is active and has a device.
 fn all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> {
     for name in servers {
         match rows.iter().find(|row| row.sds.as_ref().is_some_and(|sds| sds.name == *name)) {
             None => return Err(format!("{name} does not exist")),
-            Some(row) if row.devices.is_empty() => return Err(format!("{name} has not brought its device")),
+            Some(row) if row.devices.is_empty() => return Err(format!("{name} has not registered a device")),
             Some(row) if row.sds.as_ref().is_none_or(|sds| !sds.alive) => {
-                return Err(format!("{name} is {}", row.status));
+                return Err(format!("{name} is {}", state_label(&row.status)));
             }
             Some(_) => {}
         }
@@ -303,9 +304,8 @@ pub(super) fn healthy(status: &ClusterStatus) -> Result<(), String> {
 /// The names of the servers and clients that the cluster has.
 pub(super) async fn existing(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
-    let servers =
-        ask!(session, "look at the servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
-    let clients = ask!(session, "look at the clients", Freshness::Linearizable, AdminClient.list_sdcs(request))?.sdcs;
+    let servers = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
+    let clients = ask!(session, "list clients", Freshness::Linearizable, AdminClient.list_sdcs(request))?.sdcs;
     let servers = servers.into_iter().filter_map(|row| Some(row.sds?.name));
     Ok(servers.chain(clients.into_iter().filter_map(|row| Some(row.sdc?.name))).collect())
 }
@@ -314,14 +314,13 @@ pub(super) async fn existing(session: &Session) -> Result<BTreeSet<String>, Fail
 /// groups.
 pub(super) async fn short_pools(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
-    let servers =
-        ask!(session, "look at the servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
+    let servers = ask!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
     let serving = |domain: u32| {
         let alive =
             servers.iter().filter(|row| row.sds.as_ref().is_some_and(|sds| sds.alive && sds.domain_id == domain));
         alive.filter(|row| !row.devices.is_empty()).count()
     };
-    let pools = ask!(session, "look at the pools", Freshness::Linearizable, AdminClient.list_pools(request))?.pools;
+    let pools = ask!(session, "list pools", Freshness::Linearizable, AdminClient.list_pools(request))?.pools;
     let is_short = |row: &PoolRow| {
         row.pgs_unassigned > 0 || row.pool.as_ref().is_some_and(|pool| serving(pool.domain_id) < pool.copies as usize)
     };
@@ -364,12 +363,12 @@ mod tests {
         let mut status = ClusterStatus { leader: 1, health: "ok".into(), ..ClusterStatus::default() };
         let down = ClusterMember { id: 2, state: "unreachable".into(), ..ClusterMember::default() };
         status.members = vec![down];
-        assert_eq!(quorum_complete(&status).unwrap_err(), "mdm 2 is unreachable");
+        assert_eq!(quorum_complete(&status).unwrap_err(), "MDM 2 is unreachable");
         let names = ["sds1".to_owned(), "sdc1".to_owned()];
         status.components = vec![Component { name: "sds1".into(), status: "ACTIVE".into(), ..Component::default() }];
         assert_eq!(all_active(&status, &names).unwrap_err(), "sdc1 has not registered");
         let row = SdsRow { sds: Some(Sds { name: "sds1".into(), ..Sds::default() }), ..SdsRow::default() };
-        assert_eq!(all_serving(&[row], &names[..1]).unwrap_err(), "sds1 has not brought its device");
+        assert_eq!(all_serving(&[row], &names[..1]).unwrap_err(), "sds1 has not registered a device");
         assert_eq!(healthy(&status), Ok(()));
         status.health = "critical".into();
         assert!(healthy(&status).is_err());

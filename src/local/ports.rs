@@ -20,11 +20,13 @@ const DYING_PERIOD: Duration = Duration::from_millis(20);
 /// `LISTEN` in `/proc/net/tcp`.
 const LISTEN_STATE: &str = "0A";
 
-/// Fails with the port and, where the system tells, the process that has it.
+/// Fails if the port is in use, naming the process that holds it if known.
 pub(super) fn check_free(process: Process, plane: &str, endpoint: &Endpoint) -> Result<(), Failure> {
     let what = || format!("{process}: {plane} port {endpoint}");
-    let address: SocketAddr =
-        endpoint.to_string().parse().map_err(|_| Failure::new(Exit::Usage, format!("{} is no address", what())))?;
+    let address: SocketAddr = endpoint
+        .to_string()
+        .parse()
+        .map_err(|_| Failure::new(Exit::Usage, format!("{} is not a valid address", what())))?;
     match bind(address) {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -53,7 +55,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     }
 }
 
-/// "qemu-nbd (pid 1234)": the process that listens on a port, as far as this user may see.
+/// Describes the process that listens on a port, like "qemu-nbd (pid 1234)", if this user may see it.
 fn owner(port: u16) -> Option<String> {
     let inodes: Vec<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
         .iter()

@@ -41,7 +41,7 @@ use crate::{
 
 /// Default timeout: a first start takes seconds, a resync after a crash longer.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Left for logs and metadata; devices are sparse and grow with what is written.
+/// Free space required for logs and metadata; device files are sparse and grow as they are written.
 const LEAST_FREE_BYTES: u64 = 1 << 30;
 /// How often `--foreground` checks its processes.
 const FOREGROUND_PERIOD: Duration = Duration::from_secs(1);
@@ -49,31 +49,31 @@ const FOREGROUND_PERIOD: Duration = Duration::from_secs(1);
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  pflex up\n  pflex up --dir /srv/pflex --sds 4 --port-offset 10000")]
 pub(crate) struct UpArgs {
-    /// Where the cluster lives [default: ~/.local/share/pflex/local].
+    /// The cluster's directory [default: ~/.local/share/pflex/local].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Metadata managers: 1, 3 or 5 [default: 3].
+    /// Number of metadata managers (MDMs): 1, 3 or 5 [default: 3].
     #[arg(long, value_name = "COUNT")]
     mdm: Option<u32>,
-    /// Storage servers [default: 3].
+    /// Number of storage servers [default: 3].
     #[arg(long, value_name = "COUNT")]
     sds: Option<u32>,
-    /// Storage clients [default: 1].
+    /// Number of storage clients [default: 1].
     #[arg(long, value_name = "COUNT")]
     sdc: Option<u32>,
-    /// Leave out the console.
+    /// Do not start the console.
     #[arg(long)]
     no_mgmt: bool,
-    /// Send traces, metrics and logs to this OTLP endpoint, also after later starts; an empty one: to none.
+    /// Send traces, metrics and logs to this OTLP endpoint. Kept for later starts; an empty value turns it off.
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
-    /// Stay, and stop the cluster on Ctrl-C or SIGTERM.
+    /// Stay in the foreground, and stop the cluster on Ctrl-C or SIGTERM.
     #[arg(long)]
     foreground: bool,
-    /// Add this to every port.
+    /// Add this offset to every port number.
     #[arg(long, value_name = "NUMBER")]
     port_offset: Option<u16>,
-    /// Devices of each server [default: 1].
+    /// Number of devices per server [default: 1].
     #[arg(long, value_name = "NUMBER")]
     devices: Option<u32>,
     /// Size of each device, a sparse file; rounded up to whole MiB [default: 16GiB].
@@ -103,13 +103,14 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
     let mut up = match Up::prepare(dir, wishes, args.otlp, options, trace) {
         Ok(up) => up,
         Err(failure) => {
-            // Refused before anything was made.
+            // The checks failed before anything was created.
             lock.undo();
             return Err(failure);
         }
     };
-    // What was started outlives a closed terminal, but an interrupted first start must not leave half a cluster.
-    let interrupted = pflex_common::shutdown::on_signal().map_err(|error| Failure::io("catch signals", error))?;
+    // Daemons outlive the terminal, but an interrupted first start must not leave a partial cluster.
+    let interrupted =
+        pflex_common::shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;
     let outcome = tokio::select! {
         outcome = up.start() => outcome,
         () = interrupted.cancelled() => Err(Failure::new(Exit::Failed, "interrupted").remedy("run `pflex up` again")),
@@ -183,7 +184,7 @@ impl Up {
         {
             marker.otlp = otlp;
             if !alive.is_empty() {
-                eprintln!("what runs already heeds --otlp after `pflex down` and `pflex up`");
+                eprintln!("running daemons use the new --otlp only after `pflex down` and `pflex up`");
             }
         }
         for process in processes {
@@ -280,7 +281,7 @@ impl Up {
         };
         let status = self.waiting(deadline).until(&session, well).await?;
         if whole && let Err(why) = populate::healthy(&status) {
-            eprintln!("warning: all processes of this directory run, and yet the cluster is {why}");
+            eprintln!("warning: all processes of this directory are running, but the cluster is {why}");
         }
         if !complete {
             if counts.sdc > 0 {
@@ -310,13 +311,13 @@ impl Up {
             self.marker.set_removed(process);
             let Counts { sds, sdc, .. } = self.plan.counts;
             let count = if process.kind == Kind::Sds { sds } else { sdc } + 1;
-            let another = format!("`pflex up --{} {count}` makes another one", process.kind);
-            eprintln!("{process} was removed from the cluster and is not started any more; {another}");
+            let another = format!("`pflex up --{} {count}` creates a new one", process.kind);
+            eprintln!("{process} was removed from the cluster and is no longer started; {another}");
         }
         self.marker.save(self.layout.dir())
     }
 
-    /// Makes the files of processes that are new, and the stores of new MDMs.
+    /// Creates the files of new daemons and the stores of new MDMs.
     fn make(&mut self) -> Result<(), Failure> {
         self.marker.save(self.layout.dir())?;
         for process in self.to_start.clone() {
@@ -353,7 +354,7 @@ impl Up {
 
     fn say_what_starts(&self) {
         if self.to_start.is_empty() {
-            eprintln!("everything runs already");
+            eprintln!("all processes are already running");
         } else {
             let names: Vec<_> = self.to_start.iter().map(ToString::to_string).collect();
             eprintln!("starting {}", names.join(", "));
@@ -380,7 +381,7 @@ impl Up {
         true
     }
 
-    /// Another cluster may have had these ports. Commands would send its id or its login, and be refused.
+    /// Drops the cached id and login of an earlier cluster on these ports, which this cluster would reject.
     fn forget_earlier_cluster(&self) {
         let mdm = self.layout.mdm_members(self.plan.counts.mdm);
         members::forget_others(self.marker.cluster_id, &mdm);
@@ -404,13 +405,13 @@ impl Up {
             }
         };
         if let Some(before) = before {
-            eprintln!("the current context is now {name}, no longer {before}");
+            eprintln!("the current context is now {name} (was {before})");
         }
         // Environment variables override the context and may point to another cluster.
         match Target::default().members() {
             Ok(chosen) if chosen.mdm.iter().any(|mdm| members.contains(mdm)) => {}
             Ok(_) | Err(_) => {
-                eprintln!("warning: PFLEX_MDM or PFLEX_CONTEXT is set, and commands do not go to this cluster")
+                eprintln!("warning: PFLEX_MDM or PFLEX_CONTEXT is set, so commands go to another cluster")
             }
         }
         Some(name)
@@ -476,7 +477,7 @@ impl Up {
 }
 
 /// Fails if a process directory of a new cluster already exists. Zero-based names are checked too: they may belong to a
-/// cluster whose marker was lost.
+/// cluster whose `cluster.toml` was lost.
 fn check_unused(layout: &Layout, counts: Counts) -> Result<(), Failure> {
     let earlier = Layout::new(layout.dir().to_owned(), 0, Directories::FromZero);
     let mut dirs = [layout, &earlier].into_iter().flat_map(|layout| {
@@ -486,7 +487,7 @@ fn check_unused(layout: &Layout, counts: Counts) -> Result<(), Failure> {
         None => Ok(()),
         Some(dir) => Err(Failure::new(
             Exit::Conflict,
-            format!("{} exists, but its directory holds no cluster of `pflex up`", dir.display()),
+            format!("{} exists, but is not part of a cluster created by `pflex up`", dir.display()),
         )
         .remedy("give another --dir")),
     }
@@ -496,14 +497,15 @@ fn check_ports(layout: &Layout, process: Process) -> Result<(), Failure> {
     layout.ports(process).iter().try_for_each(|(plane, endpoint)| ports::check_free(process, plane, endpoint))
 }
 
-/// Members that must not be started: a store made anew under an old id could vote twice (S18).
+/// Builds the error for MDMs whose store is missing: with a new store under its old id, an MDM could vote twice (S18).
 fn lost_stores(layout: &Layout, lost: &[Process]) -> Failure {
     let names: Vec<_> = lost.iter().map(ToString::to_string).collect();
     let stores: Vec<_> = lost.iter().map(|process| layout.data_dir(*process).display().to_string()).collect();
     Failure::new(
         Exit::Conflict,
         format!(
-            "{} not started: the store {} is gone, and a lost store is never made again under its old id",
+            "{} not started: the store {} is missing, and an MDM cannot safely rejoin with an empty store \
+                 under its old id",
             names.join(", "),
             stores.join(", ")
         ),
@@ -511,9 +513,11 @@ fn lost_stores(layout: &Layout, lost: &[Process]) -> Failure {
     .remedy("put the store back, or replace the member with `pflex cluster replace-node`")
 }
 
-/// A disk that is all but full is refused before anything is written to it.
+/// Fails if the file system is nearly full, before anything is written.
 fn check_space(layout: &Layout) -> Result<(), Failure> {
-    let failed = |error: rustix::io::Errno| Failure::io(format!("look at {}", layout.dir().display()), error.into());
+    let failed = |error: rustix::io::Errno| {
+        Failure::io(format!("check the free space of {}", layout.dir().display()), error.into())
+    };
     let system = rustix::fs::statvfs(layout.dir()).map_err(failed)?;
     let free = system.f_bavail.saturating_mul(system.f_frsize);
     if free < LEAST_FREE_BYTES {

@@ -24,7 +24,7 @@ fn raw(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::Bool(value) => value.to_string(),
-        Value::Text(text) => text.clone(),
+        Value::Text(text) | Value::State { value: text, .. } => text.clone(),
         Value::Count(number) | Value::Bytes(number) => number.to_string(),
         Value::Time(ms) => format_time(*ms),
         Value::List(values) => values.iter().map(raw).collect::<Vec<_>>().join(" "),

@@ -20,9 +20,9 @@ use crate::error::Failure;
 /// The formats of `-o`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum Format {
-    /// Columns for people.
+    /// A human-readable table.
     Table,
-    /// More columns for people.
+    /// A table with additional columns.
     Wide,
     /// One JSON document.
     Json,
@@ -30,14 +30,14 @@ pub(crate) enum Format {
     Yaml,
     /// Comma-separated values with a header line (RFC 4180).
     Csv,
-    /// Names only, one a line.
+    /// Names only, one per line.
     Name,
 }
 
-/// What a command has to show.
+/// A command's output.
 #[derive(Debug)]
 pub(crate) enum Document {
-    /// Objects of one kind; the plural noun is for saying that there are none.
+    /// Objects of one kind; the plural noun is used to report an empty list.
     List(&'static str, Vec<Record>),
     /// One object.
     One(Record),
@@ -54,12 +54,12 @@ pub(crate) fn print(document: &Document, format: Format) -> Result<(), Failure> 
     write_out(&render(document, format))
 }
 
-/// Plain text to stdout, under the same rules. Control characters are escaped, in a way that keeps the value of JSON.
+/// Prints text to stdout, escaping control characters in a way that keeps JSON valid and its values unchanged.
 pub(crate) fn write_out(text: &str) -> Result<(), Failure> {
     write_styled(&escape::lines(text))
 }
 
-/// Text with terminal codes of our own. The caller has escaped the rest.
+/// Prints text that contains terminal escape codes. The caller must have escaped everything else.
 pub(crate) fn write_styled(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
@@ -179,6 +179,18 @@ mod tests {
         assert_eq!(render(&Document::One(record), Format::Table), "path:  =1\\u001b[2J\\nx\nid:    7\n");
         assert_eq!(render(&list, Format::Name), "=1\\u001b[2J\\nx\n");
         assert_eq!(render(&list, Format::Csv), "path,id\n\"'=1\\u001b[2J\nx\",7\n");
+    }
+
+    #[test]
+    fn tables_show_the_label_of_a_state_and_data_formats_its_value() {
+        let record = Record::new("sds1").column("status", "STATUS", Value::state("NEVER-SEEN"));
+        let list = Document::List("servers", vec![record]);
+        for format in [Format::Table, Format::Wide] {
+            assert_eq!(render(&list, format), "STATUS\nnever seen\n");
+        }
+        for format in [Format::Json, Format::Yaml, Format::Csv] {
+            assert!(render(&list, format).contains("NEVER-SEEN"), "{format:?}");
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The format-independent description of an object: ordered, named fields, each with its visibility in tables.
 
+use pflex_common::display::state_label;
 use serde::{
     Serialize, Serializer,
     ser::{SerializeMap as _, SerializeSeq as _},
@@ -7,12 +8,17 @@ use serde::{
 
 use crate::units::{format_size, format_time};
 
-/// A value, with what a table needs to show it well.
+/// A typed value, which tables and data formats each print in their own way.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Value {
     Null,
     Bool(bool),
     Text(String),
+    /// A state: data formats print `value`, which programs compare, and tables print `label`.
+    State {
+        value: String,
+        label: String,
+    },
     Count(u64),
     /// A number of bytes: bare in data, with a unit in a table.
     Bytes(u64),
@@ -23,14 +29,24 @@ pub(crate) enum Value {
 }
 
 impl Value {
+    /// The state of a server, client or MDM, as the API spells it.
+    pub(crate) fn state(value: &str) -> Self {
+        Self::labelled_state(value, state_label(value))
+    }
+
+    /// A state whose value in data formats is not the word that people should read.
+    pub(crate) fn labelled_state(value: &str, label: &str) -> Self {
+        Self::State { value: value.to_owned(), label: label.to_owned() }
+    }
+
     /// Formats the value for a table cell.
     pub(super) fn cell(&self) -> String {
         match self {
             Self::Null => "-".to_owned(),
             Self::Bool(true) => "yes".to_owned(),
             Self::Bool(false) => "no".to_owned(),
-            Self::Text(text) if text.is_empty() => "-".to_owned(),
-            Self::Text(text) => text.clone(),
+            Self::Text(text) | Self::State { label: text, .. } if text.is_empty() => "-".to_owned(),
+            Self::Text(text) | Self::State { label: text, .. } => text.clone(),
             Self::Count(count) => count.to_string(),
             Self::Bytes(bytes) => format_size(*bytes),
             Self::Time(ms) => format_time(*ms),
@@ -47,7 +63,7 @@ impl Serialize for Value {
         match self {
             Self::Null => serializer.serialize_unit(),
             Self::Bool(value) => serializer.serialize_bool(*value),
-            Self::Text(text) => serializer.serialize_str(text),
+            Self::Text(text) | Self::State { value: text, .. } => serializer.serialize_str(text),
             Self::Count(number) | Self::Bytes(number) => serializer.serialize_u64(*number),
             Self::Time(ms) => serializer.serialize_str(&format_time(*ms)),
             Self::List(values) => {
@@ -95,7 +111,7 @@ impl<T: Into<Value>> From<Option<T>> for Value {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Show {
     Always,
-    /// The page of one object, and the wide table.
+    /// The single-object view and the wide table.
     Detail,
     Wide,
     Never,
@@ -122,25 +138,25 @@ impl Record {
         Self { name: name.to_string(), fields: Vec::new() }
     }
 
-    /// A field that each table shows under `title`.
+    /// Adds a field that every table shows under `title`.
     #[must_use]
     pub(crate) fn column(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, title, value.into(), Show::Always)
     }
 
-    /// A field of the wide table.
+    /// Adds a field that only the wide table shows.
     #[must_use]
     pub(crate) fn wide(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, title, value.into(), Show::Wide)
     }
 
-    /// A field of the page of one object, and of the wide table.
+    /// Adds a field that the single-object view and the wide table show.
     #[must_use]
     pub(crate) fn detail(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, title, value.into(), Show::Detail)
     }
 
-    /// A field of the data formats only.
+    /// Adds a field that only the data formats include.
     #[must_use]
     pub(crate) fn hidden(self, key: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, "", value.into(), Show::Never)

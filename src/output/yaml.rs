@@ -41,20 +41,30 @@ fn block(value: &Value, depth: usize, text: &mut String) {
                 }
             }
         }
-        Value::Null | Value::Bool(_) | Value::Text(_) | Value::Count(_) | Value::Bytes(_) | Value::Time(_) => {}
+        Value::Null
+        | Value::Bool(_)
+        | Value::Text(_)
+        | Value::State { .. }
+        | Value::Count(_)
+        | Value::Bytes(_)
+        | Value::Time(_) => {}
     }
 }
 
 /// The value on one line, or none if it takes several.
 fn scalar(value: &Value) -> Option<String> {
     match value {
-        Value::Text(text) if bare(text) => Some(text.clone()),
+        Value::Text(text) | Value::State { value: text, .. } if bare(text) => Some(text.clone()),
         Value::List(values) if values.is_empty() => Some("[]".to_owned()),
         Value::Object(fields) if fields.is_empty() => Some("{}".to_owned()),
         Value::List(_) | Value::Object(_) => None,
-        Value::Null | Value::Bool(_) | Value::Text(_) | Value::Count(_) | Value::Bytes(_) | Value::Time(_) => {
-            Some(serde_json::to_string(value).expect("scalars are JSON"))
-        }
+        Value::Null
+        | Value::Bool(_)
+        | Value::Text(_)
+        | Value::State { .. }
+        | Value::Count(_)
+        | Value::Bytes(_)
+        | Value::Time(_) => Some(serde_json::to_string(value).expect("scalars are JSON")),
     }
 }
 

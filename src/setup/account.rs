@@ -1,4 +1,4 @@
-//! The system user that the package's daemons run as, and what root does on its behalf.
+//! The service account that packaged daemons run as, and the file operations that root performs for it.
 
 use std::{
     fs::{self, File, Permissions},
@@ -25,10 +25,10 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Fails unless this is root on a host with the package.
+    /// Looks up the account. Fails unless run as root on a host with the package installed.
     pub(super) fn find() -> Result<Self, Failure> {
         if !rustix::process::geteuid().is_root() {
-            return Err(Failure::new(Exit::NotAllowed, "only root sets up services").remedy("run it with sudo"));
+            return Err(Failure::new(Exit::NotAllowed, "setting up services requires root").remedy("run it with sudo"));
         }
         let id = |flag| {
             let output = Command::new("id").args([flag, NAME]).output().ok()?;
@@ -40,12 +40,12 @@ impl Account {
         })
     }
 
-    /// Makes the command run as this user, with nothing of root's environment.
+    /// Configures the command to run as this user, without root's environment.
     pub(super) fn running<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.uid(self.uid).gid(self.gid).env_clear().current_dir("/")
     }
 
-    /// Makes this user the owner. The group stays.
+    /// Makes this user the owner of `path`; the group is unchanged.
     pub(super) fn own(&self, path: &Path) -> io::Result<()> {
         chown(path, Some(self.uid), None)
     }
@@ -56,14 +56,14 @@ impl Account {
         chown(dir, Some(self.uid), Some(self.gid))
     }
 
-    /// A file in memory that only this user can read, until it is dropped.
+    /// Creates an in-memory temporary file that only this user can read.
     pub(super) fn secret_file(&self, secret: &str) -> io::Result<NamedTempFile> {
         let mut file = NamedTempFile::new_in("/run")?;
         file.write_all(secret.as_bytes())?;
         self.own(file.path()).map(|()| file)
     }
 
-    /// Replaces a file of this user's in one step.
+    /// Atomically replaces a file owned by this user.
     pub(super) fn replace(&self, path: &Path, text: &str) -> io::Result<()> {
         let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
         file.write_all(text.as_bytes())?;
@@ -73,10 +73,11 @@ impl Account {
         durable::sync_parent(path).map_err(io::Error::other)
     }
 
-    /// Moves a configuration that this user wrote to where only root can change it: it decides which disks the user gets.
+    /// Moves a configuration that this user wrote to a root-owned path, because it decides which disks the user is
+    /// granted.
     pub(super) fn adopt(&self, from: &Path, to: &Path) -> Result<(), Failure> {
         let moved = || {
-            // A link there would make root copy any file for the user.
+            // Do not follow symlinks: one could make root copy any file for the user.
             let mut source = File::from(rustix::fs::open(from, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty())?);
             let mut copy = NamedTempFile::new_in(to.parent().unwrap_or(to))?;
             io::copy(&mut source, &mut copy)?;

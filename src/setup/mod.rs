@@ -1,7 +1,7 @@
-//! `pflex setup`: makes a daemon of the Debian package a member of a cluster, and has systemd run it.
+//! `pflex setup`: joins a packaged daemon to a cluster and runs it under systemd.
 //!
-//! It only strings together what can be done by hand: `cluster init` or `--join` as the service's user, moving the configuration to
-//! `/etc/pflex`, and `systemctl enable --now`. Each step is skipped if it is done, so an interrupted run is simply repeated.
+//! It automates the manual steps: `cluster init` or `--join` as the service account, moving the configuration to
+//! `/etc/pflex`, and `systemctl enable --now`. Completed steps are skipped, so an interrupted run can be repeated.
 
 mod account;
 mod trust;
@@ -36,12 +36,11 @@ const NO_PLACE_FOR_DEVICES: [&str; 6] = ["/home", "/root", "/tmp", "/var/tmp", "
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
-    /// Begin a new cluster with its first MDM on this host.
-    #[command(
-        after_help = "It shows the password of the user admin, this once.\n\nExample:\n  pflex setup init --address 10.0.0.1"
-    )]
+    /// Create a new cluster with its first MDM on this host.
+    #[command(after_help = "Prints the password of the user admin, only once.\n\n\
+        Example:\n  pflex setup init --address 10.0.0.1")]
     Init {
-        /// Where other hosts reach this one: a name, or an IPv4 or IPv6 address.
+        /// Address at which other hosts reach this one: a host name, or an IPv4 or IPv6 address.
         #[arg(long, value_name = "HOST", value_parser = parse_host)]
         address: String,
     },
@@ -53,10 +52,10 @@ pub(crate) enum Verb {
     Sds {
         #[command(flatten)]
         join: Join,
-        /// A blank disk, or a file to make in a directory that the user pflex can write. Once for each.
+        /// A blank disk, or a file to create in a directory writable by the user pflex. Repeat for each device.
         #[arg(long, value_name = "PATH", required = true)]
         device: Vec<PathBuf>,
-        /// The size of files that are made, like 100GiB.
+        /// Size of newly created device files, like 100GiB.
         #[arg(long, value_name = "SIZE", value_parser = parse_size)]
         device_size: Option<u64>,
     },
@@ -66,13 +65,13 @@ pub(crate) enum Verb {
     /// Add a console to a cluster.
     #[command(after_help = "Example:\n  pflex setup mgmt --join TOKEN@10.0.0.1:8001")]
     Mgmt(Join),
-    /// After a restore: have this host's server, client and console trust the new authority, and restart them.
+    /// After a restore: install the new CA certificate for this host's server, client and console, and restart them.
     #[command(after_help = "Example:\n  pflex setup trust ca-cert.pem")]
     Trust {
         /// The restored MDM's tls/ca-cert.pem; - reads standard input.
         file: PathBuf,
     },
-    /// For pflex-sds.service: hand the configured raw disks to the service's user.
+    /// For pflex-sds.service: make the service account the owner of the configured raw disks.
     #[command(hide = true, after_help = "Example:\n  pflex setup grant-disks")]
     GrantDisks,
     /// For the systemd generator: print a drop-in with the mounts that a daemon needs.
@@ -82,10 +81,10 @@ pub(crate) enum Verb {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Join {
-    /// What `pflex cluster join-token create` printed; file:PATH reads it from a file, and - from standard input.
+    /// A token from `pflex cluster join-token create`; file:PATH reads it from a file, and - from standard input.
     #[arg(long, value_name = "TOKEN@HOST:PORT")]
     join: String,
-    /// Where other hosts reach this one [default: the address from which it reaches the MDM].
+    /// Address at which other hosts reach this one [default: the local address used to reach the MDM].
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     address: Option<String>,
 }
@@ -115,8 +114,11 @@ pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
 /// Validates the address before the join token is used up, and returns its flag.
 fn address_flag(host: &str) -> Result<String, Failure> {
     let endpoint = Endpoint::new(host, 0);
-    let foreign =
-        || std::net::TcpListener::bind(endpoint.to_string()).err().map(|_| format!("this host is not {host}"));
+    let foreign = || {
+        std::net::TcpListener::bind(endpoint.to_string())
+            .err()
+            .map(|_| format!("{host} is not an address of this host"))
+    };
     match unreachable_name(&endpoint).or_else(foreign) {
         Some(why) => Err(Failure::new(Exit::Usage, format!("--address: {why}"))),
         None => Ok(format!("--address={host}")),
@@ -128,7 +130,7 @@ fn device_flag(path: PathBuf) -> Result<String, Failure> {
     let failed = |error| Failure::io(format!("--device {}", path.display()), error);
     let absolute = std::path::absolute(&path).map_err(failed)?;
     if let Some(dir) = NO_PLACE_FOR_DEVICES.into_iter().find(|dir| absolute.starts_with(dir)) {
-        let why = format!("--device {}: the service does not see {dir}, or loses what is there", path.display());
+        let why = format!("--device {}: the service does not see {dir}, or it is not persistent", path.display());
         return Err(Failure::new(Exit::Usage, why).remedy("use a disk, or a directory such as /var/lib/pflex/sds"));
     }
     let needed = absolute.parent().filter(|_| !absolute.starts_with("/dev")).unwrap_or(&absolute);
@@ -136,11 +138,11 @@ fn device_flag(path: PathBuf) -> Result<String, Failure> {
     Ok(format!("--device={}", absolute.display()))
 }
 
-/// `words` are the command that writes the daemon's configuration into its data directory.
+/// Sets up one daemon. `words` are the arguments of the command that writes its configuration.
 fn set_up(role: Role, words: &[String], token: Option<&str>, options: &Options) -> Result<(), Failure> {
     let (account, config) = (Account::find()?, role.system_config());
     if config.exists() {
-        eprintln!("{} exists and stays as it is; the arguments are not used", config.display());
+        eprintln!("{} already exists and is left unchanged; the arguments are ignored", config.display());
     } else {
         if !role.joined_config().exists() {
             enrol(role, &account, words, token)?;
@@ -149,7 +151,7 @@ fn set_up(role: Role, words: &[String], token: Option<&str>, options: &Options) 
     }
     let settings = Settings::read(role.word(), &config)?;
     if let Err(failure) = add_context(role, &settings) {
-        eprintln!("root's context file does not have the cluster: {failure}");
+        eprintln!("cannot add the cluster to root's context file: {failure}");
     }
     unit::start(role, &settings, options.timeout.unwrap_or(PATIENCE))?;
     eprintln!("{} is running and starts at boot; its configuration is {}", role.unit(), config.display());
@@ -161,7 +163,7 @@ fn enrol(role: Role, account: &Account, words: &[String], token: Option<&str>) -
     account.make_dir(&dir).map_err(failed)?;
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
     command.args(words).arg("--data-dir").arg(dir).stdout(Stdio::inherit());
-    // In a file, because every user can read command lines.
+    // Pass the token in a file, because every user can read command lines.
     let token = token.map(|token| account.secret_file(token)).transpose().map_err(failed)?;
     command.args(token.as_ref().map(|file| format!("--join=file:{}", file.path().display())));
     let output = account.running(&mut command).output().map_err(failed)?;
@@ -186,7 +188,7 @@ fn add_context(role: Role, settings: &Settings) -> Result<(), Failure> {
     let own = settings.listener("api").map(|(_, api)| api).filter(|api| !api.is_wildcard() && !mdm.contains(api));
     mdm.extend(own);
     if let Some(before) = ContextFile::change(&context::path()?, |file| file.set_secured(CONTEXT, mdm, tls.into()))? {
-        eprintln!("commands go to this cluster now; `--context {before}` is the one of before");
+        eprintln!("commands now go to this cluster; use `--context {before}` for the previous one");
     }
     Ok(())
 }

@@ -19,7 +19,10 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
     let authorities =
         if file == Path::new("-") { text_file::secret("-")? + "\n" } else { text_file::read("certificate", file)? };
     if !is_certificate(&authorities).map_err(|error| Failure::io("check the certificate", error))? {
-        return Err(Failure::new(Exit::Usage, format!("{} has no certificate; nothing was changed", file.display())));
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("{} contains no certificate; nothing was changed", file.display()),
+        ));
     }
     let mut changed = false;
     for role in [Role::Sds, Role::Sdc, Role::Mgmt].into_iter().filter(|role| role.system_config().exists()) {
@@ -32,7 +35,7 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
         }
         systemctl(&["try-restart", &unit])
             .map_err(|why| Failure::new(Exit::Failed, format!("restart {unit}: {why}")))?;
-        eprintln!("{unit} trusts the authority now");
+        eprintln!("{unit} now trusts the new CA");
         changed = true;
     }
     if !changed {

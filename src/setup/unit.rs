@@ -1,4 +1,4 @@
-//! A daemon's systemd unit: starting it, and what the unit itself needs to know of the configuration.
+//! Starts a daemon's systemd unit, and provides the unit's helpers for disk ownership and required mounts.
 
 use std::{
     fs,
@@ -27,9 +27,9 @@ pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Resu
     let (unit, started) = (role.unit(), Instant::now());
     let failed = |exit, why: &str| {
         Failure::new(exit, format!("start {unit}: {why}"))
-            .remedy(format!("see `journalctl -u {unit}`, mend the cause and run this again"))
+            .remedy(format!("see `journalctl -u {unit}`, fix the cause and run this command again"))
     };
-    // The reload that comes with `enable` runs the generator.
+    // `enable` reloads systemd, which runs the generator.
     systemctl(&["enable", "--now", &unit]).map_err(|why| failed(Exit::Failed, &why))?;
     let Some((_, endpoint)) = settings.listener("api").or_else(|| settings.listener("management")) else {
         return Ok(());
@@ -40,9 +40,12 @@ pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Resu
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
     while !runtime.block_on(is_well(&endpoint.on_this_host())) {
-        systemctl(&["is-active", &unit]).map_err(|_| failed(Exit::Failed, "the daemon has ended"))?;
+        systemctl(&["is-active", &unit]).map_err(|_| failed(Exit::Failed, "the daemon exited"))?;
         if started.elapsed() > patience {
-            return Err(failed(Exit::TimedOut, &format!("it is not healthy after {}", format_duration(patience))));
+            return Err(failed(
+                Exit::TimedOut,
+                &format!("the daemon is not healthy after {}", format_duration(patience)),
+            ));
         }
         std::thread::sleep(POLL);
     }
@@ -54,12 +57,12 @@ pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Resu
 pub(super) fn grant_disks() -> Result<(), Failure> {
     let account = Account::find()?;
     for path in Settings::read(Role::Sds.word(), &Role::Sds.system_config())?.devices() {
-        // Outside /dev the service's user could have put a link to another disk in the place of its file.
+        // Only paths in /dev: elsewhere the service account could replace its file with a symlink to another disk.
         let is_disk = path.starts_with("/dev")
             && !path.starts_with("/dev/shm")
             && fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device());
         if is_disk && let Err(error) = account.own(&path) {
-            eprintln!("cannot hand over {}: {error}", path.display());
+            eprintln!("cannot change the owner of {}: {error}", path.display());
         }
     }
     Ok(())

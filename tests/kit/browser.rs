@@ -1,4 +1,4 @@
-//! A headless browser, driven by WebDriver: what a person sees and clicks.
+//! A headless browser, driven through WebDriver.
 
 use std::{
     net::TcpListener,
@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-/// For whatever a page is to show.
+/// Timeout for a page to show something.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -20,7 +20,7 @@ pub(crate) struct Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // Ends the browser, which its driver alone would leave behind.
+        // Close the browser, which killing its driver would leave running.
         drop(ureq::delete(&self.session).call());
         drop(self.driver.kill());
         drop(self.driver.wait());
@@ -28,17 +28,17 @@ impl Drop for Browser {
 }
 
 impl Browser {
-    /// Debian's `chromium` and `chromium-driver`.
+    /// Requires Debian's `chromium` and `chromium-driver`.
     pub(crate) fn start() -> Self {
         let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
         let mut command = Command::new("chromedriver");
         command.arg(format!("--port={port}")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let profile = tempfile::tempdir().expect("a temporary directory");
         let directory = format!("--user-data-dir={}", profile.path().display());
-        // Whole from here on, so that its end ends the driver, whatever comes between.
+        // Build `Self` right away, so that a later panic drops it and kills the driver.
         let driver = command.spawn().expect("chromedriver runs; scripts/setup.sh installs it");
         let mut browser = Self { driver, session: String::new(), _profile: profile };
-        // Chromium's own sandbox does not work for root, which tests in containers are; the pages are ours.
+        // Chromium's sandbox does not work as root, which tests in containers run as. Only our own pages are loaded.
         let flags = [
             "--headless=new",
             "--no-sandbox",
@@ -82,7 +82,7 @@ impl Browser {
         self.wait(&format!("the end of “{text}”"), "return !document.body.innerText.includes(arguments[0])", text)
     }
 
-    /// Waits until the page has an element that this selects.
+    /// Waits until an element matches this selector.
     pub(crate) fn wait_for_element(&self, selector: &str) {
         self.wait(selector, "return document.querySelector(arguments[0]) !== null", selector);
     }
@@ -98,7 +98,7 @@ impl Browser {
         began.elapsed()
     }
 
-    /// Types into a field of the form of an action, as a person would, or chooses there.
+    /// Types into a field of an action's form, or selects an option there.
     pub(crate) fn fill(&self, action: &str, field: &str, text: &str) {
         let element = self.find(&format!("#do-{action} [name={field}]"));
         self.ask(&format!("element/{element}/value"), &json!({"text": text}));
@@ -109,7 +109,7 @@ impl Browser {
         self.ask(&format!("element/{element}/click"), &json!({}));
     }
 
-    /// The screen is so many pixels wide from here on; none: as wide as at the start.
+    /// Sets the viewport width in pixels. `None` restores the initial width.
     pub(crate) fn resize(&self, width: Option<u32>) {
         let (command, size) = match width {
             Some(width) => {
@@ -121,14 +121,14 @@ impl Browser {
         self.ask("goog/cdp/execute", &json!({"cmd": command, "params": size}));
     }
 
-    /// `light` or `dark`, from here on.
+    /// Sets the preferred colour scheme, `light` or `dark`.
     pub(crate) fn prefer(&self, theme: &str) {
         let features = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
         self.ask("goog/cdp/execute", &json!({"cmd": "Emulation.setEmulatedMedia", "params": features}));
     }
 
-    /// What axe-core, which must be in the page, holds against it as it is shown now, one line each; by the rules with this tag,
-    /// or all.
+    /// Returns the page's accessibility violations, one line each, for the rules with this tag (empty for all).
+    /// axe-core must be loaded in the page.
     pub(crate) fn violations(&self, tag: &str) -> Vec<String> {
         let judge = "const rules = arguments[0] ? {runOnly: [arguments[0]]} : {};
             return axe.run(document, {...rules, resultTypes: ['violations']}).then(found => found.violations.flatMap(
@@ -138,7 +138,7 @@ impl Browser {
         found.map(|line| line.as_str().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     }
 
-    /// The whole page, as PNG, in this theme.
+    /// Returns a PNG screenshot of the whole page in this theme.
     pub(crate) fn picture(&self, theme: &str) -> Vec<u8> {
         self.prefer(theme);
         let params = json!({"format": "png", "captureBeyondViewport": true});
@@ -166,7 +166,7 @@ fn post(url: &str, body: &Value) -> Result<Value, String> {
     if answer.status().is_success() { Ok(value["value"].take()) } else { Err(text) }
 }
 
-/// What WebDriver sends pictures as.
+/// Decodes base64, in which WebDriver sends screenshots.
 fn from_base64(text: &str) -> Vec<u8> {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let (mut bytes, mut bits, mut have) = (Vec::new(), 0_u32, 0);

@@ -1,4 +1,4 @@
-//! A client of the data protocol that sends what it likes, one request at a time.
+//! A data protocol client that sends arbitrary requests, one at a time.
 
 use std::{
     io::{Read as _, Write as _},
@@ -24,7 +24,7 @@ pub(crate) struct Forger {
 }
 
 impl Forger {
-    /// Greets a device as this client.
+    /// Connects to a device and performs the handshake as this client.
     pub(crate) fn greet(
         at: SocketAddr,
         cluster: ClusterId,
@@ -35,7 +35,7 @@ impl Forger {
         stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
         let mut forger = Self { stream, requests: 0 };
         let peer = Peer::Sdc { sdc, process };
-        // As clients of older releases do.
+        // Use the oldest version, as clients of older releases do.
         let version = OLDEST_PROTOCOL_VERSION;
         let hello = Hello { oldest: version, newest: version, cluster, device, peer };
         forger.send(FrameKind::Hello, &hello);
@@ -55,7 +55,7 @@ impl Forger {
         self.answer(FrameKind::FlushReply)
     }
 
-    /// Of a range that was never written: the answer has no payload.
+    /// Reads a range that was never written, so the reply has no payload.
     pub(crate) fn read_hole(
         &mut self,
         request: &WithToken<ReadRequest>,

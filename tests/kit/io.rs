@@ -1,4 +1,4 @@
-//! Writing to the volume that `up` makes, checking what is read, and waiting for what commands say.
+//! Helpers that write to the volume that `up` creates, verify reads, and poll commands.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -10,11 +10,11 @@ use serde_json::Value;
 
 use super::{Cluster, stderr};
 
-/// For a state that is waited for: a slow machine makes a test longer, not red.
+/// Timeout for an expected state. Generous, so that a slow machine does not fail a test.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 pub(crate) const BLOCK: u64 = 4_096;
 pub(crate) const MIB: u64 = 1 << 20;
-/// The writer's part of the volume; behind it is what is written once.
+/// The size of the background writer's range. Static test data lies beyond it.
 pub(crate) const WRITTEN: u64 = 64 * MIB;
 
 pub(crate) fn disk(cluster: &Cluster) -> NbdClient {
@@ -35,28 +35,28 @@ pub(crate) fn expect_block(disk: &mut NbdClient, offset: u64, stamp: u64) {
     assert!(read == block(stamp), "the block at {offset} is not as it was written");
 }
 
-/// One block in each of `chunks` chunks behind the writer's part.
+/// Writes one block in each of `chunks` chunks beyond the background writer's range.
 pub(crate) fn keep(disk: &mut NbdClient, chunks: u64) {
     for n in 0..chunks {
         disk.write(WRITTEN + n * MIB, &block(n + 1), false).expect("all is well");
     }
 }
 
-/// They are as they were written.
+/// Asserts that the blocks written by `keep` are unchanged.
 pub(crate) fn expect_kept(disk: &mut NbdClient, chunks: u64) {
     for n in 0..chunks {
         expect_block(disk, WRITTEN + n * MIB, n + 1);
     }
 }
 
-/// Writes and reads back until told to stop; every operation must succeed and every block be as it was written.
+/// Writes and reads back until `over` is set. Every operation must succeed and every block must match.
 fn write_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = disk(cluster);
     for n in 1_u64.. {
         if n > 1 && over.load(Ordering::Relaxed) {
             return;
         }
-        // Over all chunks of its part, so that no group is left alone.
+        // Spread the writes over all chunks of the range, so that every PG gets IO.
         let offset = n.wrapping_mul(7_919) % (WRITTEN / BLOCK) * BLOCK;
         disk.write(offset, &block(n), false).unwrap_or_else(|error| panic!("write {n}: {error}"));
         expect_block(&mut disk, offset, n);
@@ -64,7 +64,7 @@ fn write_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     }
 }
 
-/// Does `what` while a writer is at work, which ends with it, whatever fails.
+/// Runs `what` with a background writer, which is stopped even if `what` panics.
 pub(crate) fn under_io<T: Send>(cluster: &Cluster, what: impl FnOnce() -> T + Send) -> T {
     let (over, done) = (AtomicBool::new(false), AtomicU64::new(0));
     let result = std::thread::scope(|scope| {
@@ -81,8 +81,7 @@ pub(crate) fn under_io<T: Send>(cluster: &Cluster, what: impl FnOnce() -> T + Se
     result
 }
 
-/// Waits until a command says what is wanted.
-/// Asks until there is an answer.
+/// Polls `found` until it returns a value. Panics with `what` on timeout.
 pub(crate) fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {

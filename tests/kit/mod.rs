@@ -1,4 +1,4 @@
-//! A cluster of real processes on this host, driven by commands only.
+//! A test cluster of real processes on this host, driven only through the command line.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 
@@ -14,7 +14,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-/// Attempts at finding ports that nobody else uses.
+/// Maximum attempts to find free ports.
 const MOST_TRIES: u16 = 50;
 
 pub(crate) struct Cluster {
@@ -22,7 +22,7 @@ pub(crate) struct Cluster {
     port_offset: u16,
 }
 
-/// A daemon started without `up`; killed in the end, if it still runs.
+/// A daemon started without `up`, and killed on drop.
 pub(crate) struct ByHand(Child);
 
 impl Drop for ByHand {
@@ -38,7 +38,7 @@ impl ByHand {
     }
 }
 
-/// Whatever happens, no process outlives the test.
+/// Ensures that no process outlives the test.
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.run("down --wipe --yes --timeout 5s --dir", &[&self.dir().display().to_string()]);
@@ -46,23 +46,23 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// One MDM, two servers, one client; no console, which only its own test needs.
+    /// Starts one MDM, two servers and one client, without a console.
     pub(crate) fn start() -> Self {
         Self::start_of("--mdm 1 --sds 2 --sdc 1")
     }
 
-    /// As many of each as the flags of `up` say.
+    /// Starts a cluster with these flags of `up`.
     pub(crate) fn start_of(counts: &str) -> Self {
         Self::start_in(counts, |_, _| {})
     }
 
-    /// The same in a directory that was prepared, for a cluster with this port offset.
+    /// Like `start_of`, but first calls `prepare` with the cluster's directory and port offset.
     pub(crate) fn start_in(counts: &str, prepare: impl Fn(&Path, u16)) -> Self {
         let mut cluster = Self { home: tempfile::tempdir().expect("a temporary directory"), port_offset: 0 };
         for attempt in 0..MOST_TRIES {
             let dir = cluster.dir().display().to_string();
-            // Tests of several processes run side by side: spread them, and let `up` itself say what is taken. All below 32,768,
-            // from where on the kernel gives ports to outgoing connections, also while a process here is down.
+            // Tests run in parallel: spread their ports, and let `up` detect conflicts. Stay below the ephemeral range
+            // (32,768 and up), where an outgoing connection could take the port of a process that is down.
             let offset = 12_000 + (u64::from(std::process::id()) * 131 + u64::from(attempt) * 977) % 10_000;
             cluster.port_offset = u16::try_from(offset).expect("below 22,000");
             prepare(&cluster.dir(), cluster.port_offset);
@@ -70,10 +70,10 @@ impl Cluster {
             let flags = ["--dir", &dir, "--port-offset", &offset];
             let size = if counts.contains("--device-size") { "" } else { "--device-size 1GiB" };
             let output = cluster.run(&format!("up --no-mgmt {counts} {size}"), &flags);
-            // The latter: taken between the look and the start.
+            // The second message appears if the port was taken between the check and the start.
             let is_taken = |said: String| said.contains("is taken") || said.contains("Address already in use");
             if output.status.code() == Some(4) && is_taken(stderr(&output)) {
-                // What was made so far is bound to those ports.
+                // The files created so far contain those ports, so start in a new directory.
                 cluster.home = tempfile::tempdir().expect("a temporary directory");
                 continue;
             }
@@ -93,7 +93,7 @@ impl Cluster {
         command.stdin(Stdio::null()).output().expect("the binary runs")
     }
 
-    /// Runs a command that must end with `status`; returns its stdout.
+    /// Runs a command that must exit with `status`, and returns its stdout.
     pub(crate) fn expect(&self, status: i32, words: &str) -> String {
         let output = self.run(words, &[]);
         let said = String::from_utf8_lossy(&output.stdout);
@@ -101,7 +101,7 @@ impl Cluster {
         String::from_utf8(output.stdout).expect("data is UTF-8")
     }
 
-    /// What a shell would suggest for the last of these words, flags left out.
+    /// Returns the shell completions for the last of these words, without flags.
     pub(crate) fn complete(&self, words: &[&str]) -> Vec<String> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.args(["--", "pflex"]).args(words).env_clear().env("HOME", self.home.path());
@@ -123,7 +123,7 @@ impl Cluster {
         std::fs::read_to_string(self.dir().join(process).join("pid")).ok()?.trim().parse().ok()
     }
 
-    /// A port, by its number in a cluster without an offset.
+    /// Returns the address of a default port, shifted by this cluster's offset.
     pub(crate) fn at(&self, port: u16) -> std::net::SocketAddr {
         ([127, 0, 0, 1], port + self.port_offset).into()
     }
@@ -133,14 +133,14 @@ impl Cluster {
         serde_json::from_str(&self.expect(0, words)).expect("JSON")
     }
 
-    /// How often the device of `sds` was opened, as the MDM knows it.
+    /// Returns the incarnation of the first device of `sds`, according to the MDM.
     pub(crate) fn incarnation(&self, sds: &str) -> u64 {
         let devices: serde_json::Value =
             serde_json::from_str(&self.expect(0, &format!("device list --sds {sds} -o json"))).expect("JSON");
         devices[0]["incarnation"].as_u64().expect("it has a device")
     }
 
-    /// How often a component has registered.
+    /// Returns how many times a component has registered.
     pub(crate) fn registrations(&self, name: &str) -> u64 {
         let rows: serde_json::Value = serde_json::from_str(&self.expect(0, "health -o json")).expect("JSON");
         let row = rows.as_array().expect("a list").iter().find(|row| row["name"] == name).expect("it has registered");

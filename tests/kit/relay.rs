@@ -1,8 +1,9 @@
-//! A network between one client and the cluster, as far as a test needs one.
+//! TCP relays that inject network faults between one process and the cluster.
 //!
-//! Relays stand before the data ports of servers and can fall silent, as a link does that drops everything. The client takes
-//! them for the servers, because it speaks to its MDM through a relay, too, which puts their addresses into the answers: all
-//! are `127.0.0.1` and five digits, so nothing moves in them. Everybody else uses the servers' own ports.
+//! A relay in front of a server's data port can stop forwarding, like a link that drops all packets. The client
+//! connects to the relays because it also reaches its MDM through one, which rewrites the servers' addresses in the
+//! replies. All addresses are `127.0.0.1` with a five-digit port, so message lengths do not change. Other processes use
+//! the servers' real ports.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -15,20 +16,20 @@ use std::{
     time::Duration,
 };
 
-/// How long what may be the beginning of an address waits for its rest.
+/// How long a possible address prefix is held back while waiting for the rest.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The most bytes that pass at once while large packets are dropped.
+/// The largest write that passes while large packets are dropped.
 const SMALL_PACKET: usize = 1_400;
 
-/// What is wrong with the link.
+/// The faults currently injected into the link.
 #[derive(Default)]
 struct Faults {
     is_silent: AtomicBool,
     drops_large: AtomicBool,
 }
 
-/// Addresses in what comes back, and what becomes of them.
+/// Address substitutions for replies: original and replacement.
 type Renamed = Arc<Vec<(String, String)>>;
 
 pub(crate) struct Relay {
@@ -37,16 +38,16 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// From a port of its own to `target`.
+    /// Relays from a free port to `target`.
     pub(crate) fn to(target: SocketAddr, renamed: Vec<(SocketAddr, SocketAddr)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let relay = Self { address: listener.local_addr().expect("it listens"), faults: Arc::default() };
-        // Who is asked by way of the relay is also known by its address.
+        // The target's own address is replaced with the relay's, too.
         let renamed = renamed.into_iter().chain([(target, relay.address)]);
         let renamed: Renamed = Arc::new(renamed.map(|(from, to)| (from.to_string(), to.to_string())).collect());
         assert!(renamed.iter().all(|(from, to)| from.len() == to.len()), "lengths are on the wire: {renamed:?}");
         let faults = Arc::clone(&relay.faults);
-        // Ends with the test's process.
+        // Runs until the test process exits.
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let Ok(server) = TcpStream::connect(target) else { continue };
@@ -64,7 +65,7 @@ impl Relay {
         self.address
     }
 
-    /// From now on nothing passes, or what has waited does.
+    /// Stops forwarding, or resumes it with the data that was held back.
     pub(crate) fn fall_silent(&self, silent: bool) {
         self.faults.is_silent.store(silent, Ordering::Relaxed);
     }
@@ -75,7 +76,7 @@ impl Relay {
     }
 }
 
-/// Carries bytes one way until either side ends.
+/// Forwards bytes in one direction until either side closes.
 fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &Renamed) {
     drop(from.set_read_timeout(Some(PAUSE)));
     drop(to.set_nodelay(true));
@@ -108,7 +109,7 @@ fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &Renam
     drop(from.shutdown(std::net::Shutdown::Both));
 }
 
-/// How many bytes at the end may be the beginning of an address.
+/// Returns the length of the suffix of `bytes` that could be the start of an address.
 fn begun(bytes: &[u8], renamed: &Renamed) -> usize {
     let longest = |(from, _): &(String, String)| {
         (1..from.len().min(bytes.len() + 1)).rev().find(|length| bytes.ends_with(&from.as_bytes()[..*length]))

@@ -1,7 +1,7 @@
-//! Looks for bytes in all memory that a process has and in all files of a directory: raw, and written in hexadecimal.
+//! Searches a process's memory or a directory's files for bytes, both raw and in hexadecimal.
 //!
-//! Reading another process's memory takes the right to trace it. A process that the test has started itself is one it may
-//! trace, unless the host forbids that to everybody; then the search fails, and does not find nothing.
+//! Reading another process's memory needs ptrace permission, which a test has for its own children unless the host
+//! forbids it. In that case the search panics instead of reporting no match.
 
 use std::{
     fs::{self, File},
@@ -10,10 +10,10 @@ use std::{
     path::Path,
 };
 
-/// Read at once.
+/// The size of one read.
 const PART: usize = 1 << 20;
 
-/// Every form in which `bytes` could be there.
+/// Returns the encodings of `bytes` to search for.
 pub(crate) fn forms(bytes: &[u8]) -> Vec<Vec<u8>> {
     let lower: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     vec![bytes.to_vec(), lower.to_uppercase().into_bytes(), lower.into_bytes()]
@@ -29,7 +29,7 @@ pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
         let (start, end) = line.split(' ').next().and_then(|range| range.split_once('-')).expect("a range");
         let address = |word| u64::from_str_radix(word, 16).expect("hexadecimal");
         let (start, end) = (address(start), address(end));
-        // The kernel's own pages can be seen and not read.
+        // The kernel's own pages are listed, but cannot be read.
         let mut read = |at, buffer: &mut [u8]| memory.read_at(buffer, at).unwrap_or(0);
         let (bytes, here) = in_parts(start, end, forms, &mut read);
         searched += bytes;
@@ -39,7 +39,7 @@ pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
     found
 }
 
-/// Whether one of `forms` is in a file below `dir`. Processes replace their files meanwhile; a look that misses one does not count.
+/// Whether one of `forms` is in a file below `dir`. The scan is retried if a file vanishes during it.
 pub(crate) fn in_files(dir: &Path, forms: &[Vec<u8>]) -> bool {
     let mut looks = (0..100).map(|_| look(dir, forms));
     looks.find_map(Result::ok).expect("in a hundred looks files vanished each time")
@@ -57,14 +57,15 @@ fn look(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
                 let mut read = |at, buffer: &mut [u8]| file.read_at(buffer, at).expect("it is readable");
                 in_parts(0, length, forms, &mut read).1
             }
-            // Sockets and links hold nothing.
+            // Sockets and symlinks have no content.
             _ => false,
         };
     }
     Ok(found)
 }
 
-/// How much could be read from `start` to `end`, and whether something was found. Parts overlap, so nothing hides on an edge.
+/// Searches from `start` to `end`, and returns the bytes read and whether anything matched. Reads overlap, so that a
+/// match across a boundary is found.
 fn in_parts(start: u64, end: u64, forms: &[Vec<u8>], read: &mut impl FnMut(u64, &mut [u8]) -> usize) -> (u64, bool) {
     let longest = forms.iter().map(Vec::len).max().unwrap_or(0);
     let mut buffer = vec![0; longest + PART];

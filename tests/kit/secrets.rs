@@ -1,4 +1,4 @@
-//! The secrets of a cluster, as nobody but a storage server gets them: the test registers as one.
+//! Fetches a cluster's token secrets. Only storage servers get them, so the test registers as one.
 
 use pflex_common::{
     mdm::{MdmClient, Patience},
@@ -15,7 +15,7 @@ use pflex_proto::{
 
 use super::{Cluster, io::PATIENCE};
 
-/// A storage server without devices that exists for its secrets.
+/// A storage server without devices, registered only to fetch the secrets.
 pub(crate) struct Spy {
     runtime: tokio::runtime::Runtime,
     client: MdmClient,
@@ -45,7 +45,7 @@ impl Spy {
         Self { runtime, client, id: reply.id, process, cluster }
     }
 
-    /// All generations of the secret that are valid, oldest first: key id and bytes.
+    /// Returns the key id and bytes of each valid generation of the secret, oldest first.
     pub(crate) fn secrets(&self) -> Vec<(u32, [u8; KEY_SIZE])> {
         let call = |connection| {
             let request = KeysRequest { sds_id: self.id, process_id: self.process.clone() };

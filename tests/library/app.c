@@ -1,4 +1,4 @@
-/* An application on libpflex, run by main.rs beside it: app STORY CONFIG. It exits with 1 at the first surprise. */
+/* An application on libpflex, run by main.rs beside it: app STORY CONFIG. Exits with 1 on the first failure. */
 #define _POSIX_C_SOURCE 200809L
 #include <pflex.h>
 
@@ -32,7 +32,7 @@ static void expect(long got, long wanted, const char *call, int line)
     _Exit(1);
 }
 
-/* Has the test do its part. The library is not called meanwhile. */
+/* Waits for the test to perform a step. The library is not called meanwhile. */
 static void pause_for(const char *step)
 {
     puts(step);

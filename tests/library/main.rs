@@ -1,5 +1,5 @@
-//! `libpflex.so` against a real cluster, used by the C program `app.c`, which checks each result itself. What happens around the
-//! application is done here, and its data is read back through the NBD daemon.
+//! `libpflex.so` against a real cluster, used by the C program `app.c`, which checks its own results. This file drives
+//! the cluster around the application, and reads its data back through the NBD daemon.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -51,7 +51,7 @@ fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_
         cluster.expect(0, "snapshot create db@idle");
         cluster.expect(0, "volume map db@idle app --wait");
         assert!(cluster.expect(0, "sdc stats app").contains("db@idle"));
-        // It must choose the client that has NBD.
+        // The export must choose the client that serves NBD.
         cluster.expect(0, &format!("volume export db@idle {}", cluster.dir().join("export").display()));
         program.expect_failure("io", &config, "-16", "another SDC runs");
     });

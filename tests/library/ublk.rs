@@ -1,4 +1,5 @@
-//! The ublk server's loop against a real cluster, with channels in place of the kernel. `libublk` and the driver take no part.
+//! The ublk server's loop against a real cluster, with channels in place of the kernel. `libublk` and the driver are
+//! not involved.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +24,7 @@ struct FakeQueue {
     doorbell: UnixStream,
     batches: Receiver<Vec<(Descriptor, Vec<u8>)>>,
     buffers: Vec<Vec<u8>>,
-    /// As in a ring, nobody sees these before the next exchange.
+    /// As with io_uring, commits become visible only at the next exchange.
     committed: Vec<Committed>,
     results: Sender<Committed>,
 }

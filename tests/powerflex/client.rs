@@ -1,4 +1,4 @@
-//! A cluster with a console, and a client that speaks to its PowerFlex API over HTTPS and verifies the certificate.
+//! A cluster with a console, and a client for its PowerFlex API that uses HTTPS and verifies the certificate.
 
 use std::{
     io::Write as _,
@@ -54,7 +54,7 @@ impl Gateway {
         text(&ok(self.send(&basic(user, password), "/api/login", None)))
     }
 
-    /// A POST if there is a body. Every error must have the gateway's form.
+    /// Sends a GET, or a POST if there is a body. Asserts that errors have the gateway's format.
     pub(crate) fn send(&self, authorization: &str, path: &str, body: Option<&str>) -> (u16, Value) {
         let url = format!("https://{}{path}", self.cluster.at(5000));
         let answer = match body {
@@ -69,7 +69,7 @@ impl Gateway {
         (status, value)
     }
 
-    /// The answer of the console's own API, whatever its status.
+    /// Calls the console's own API, and returns the body whatever the status.
     pub(crate) fn send_to_console(&self, key: &str, path: &str, body: Option<&Value>) -> Value {
         let (url, bearer) = (format!("https://{}/api/v1/{path}", self.cluster.at(5000)), format!("Bearer {key}"));
         let answer = match body {

@@ -1,4 +1,5 @@
-//! The command line, the console's forms, its HTTP API and the gateway keep what a change does not name, and warn alike.
+//! The command line, the console's forms, its HTTP API and the gateway all keep the properties that a change omits, and
+//! give the same warnings.
 
 use serde_json::{Value, json};
 
@@ -117,8 +118,8 @@ fn the_console_gives_the_warnings_of_the_command_line_and_names_unknown_fields()
     assert_eq!(clients(), 2, "a person is asked first");
     console.warns("volumes/unmap", json!({"volume": "demo", "client": "sdc1"}), open);
 
-    console.warns("volumes/create", json!({"name": "big", "pool": "default", "size": "20GiB"}), "add up to 21 GiB");
-    console.warns("volumes/resize", json!({"volume": "big", "size": "21GiB"}), "add up to 22 GiB");
+    console.warns("volumes/create", json!({"name": "big", "pool": "default", "size": "20GiB"}), "21 GiB provisioned");
+    console.warns("volumes/resize", json!({"volume": "big", "size": "21GiB"}), "22 GiB provisioned");
     console.warns("volumes/snapshot", json!({"volume": "big", "name": "a", "comment": "x"}), "`comment`");
     assert_eq!(console.post("volumes/delete?dry_run=1", json!({"volume": "big", "again": "big"})).0, 400);
     console.warns("volumes/delete", json!({"volume": "big", "again": "big"}), "keep their space");

@@ -1,5 +1,5 @@
-//! The PowerFlex API of a real cluster: bad input, roles, faults and figures. `scripts/test-powerflex.sh` runs the real clients,
-//! whose stories are in this directory.
+//! The PowerFlex API of a real cluster: bad input, roles, faults and statistics. `scripts/test-powerflex.sh` runs the
+//! real clients, whose scripts are in this directory.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod client;
@@ -46,7 +46,7 @@ fn logins_follow_the_clusters_users_and_roles() {
     assert_eq!(api.send(&monitor, "/rest/auth/logout", Some(&login.to_string())).0, 204);
     assert_eq!(version(&monitor).0, 401);
 
-    // Cinder does not log in again after a 401, so its token has to outlive the console, and so has the certificate.
+    // Cinder does not log in again after a 401, so its token and the certificate must survive a console restart.
     api.cluster.kill("mgmt1");
     eventually("the console ends", || std::net::TcpStream::connect(api.cluster.at(5000)).err());
     start_console(&api.cluster);
@@ -86,7 +86,7 @@ fn bad_input_is_named(api: &Gateway) {
     }
     refused(api.new_volume("demo", json!(8)), 1, "Volume name already in use. Please use a different name.");
     refused(api.new_volume("a b", json!(8)), 1, "not allowed");
-    for (size, words) in [(json!("-8"), "whole number"), (json!(0), "size of 0"), (json!(u64::MAX), "1 PiB")] {
+    for (size, words) in [(json!("-8"), "whole number"), (json!(0), "must not be 0"), (json!(u64::MAX), "1 PiB")] {
         refused(api.new_volume("v", size), 1, words);
     }
     let unnamed = text(&ok(api.new_volume("", json!(1)))["id"]);
@@ -112,7 +112,7 @@ fn capacity_is_exact(api: &Gateway) {
         (number(&statistics["userDataWriteBwc"], "totalWeightInKb") > 0).then_some(())
     });
 
-    // What is said to be left can be had, and not one block more.
+    // Exactly the reported free capacity can be provisioned, and not one block more.
     let left = figure("volumeAllocationLimitInKb") / 4 * 4;
     api.cluster.expect(4, &format!("volume create all --size {}KiB", left + 4));
     api.cluster.expect(0, &format!("volume create all --size {left}KiB"));
@@ -134,13 +134,13 @@ fn mappings_keep_their_conditions(api: &Gateway) {
     let map = |at: usize| act("addMappedSdc", json!({ "sdcId": clients[at] }));
     let answers = thread::scope(|scope| [0, 1].map(|at| scope.spawn(move || map(at))).map(|it| it.join().unwrap()));
     let winner = answers.iter().position(|answer| answer.0 == 200).unwrap();
-    refused(answers[1 - winner].clone(), 1, "is mapped to sdc");
+    refused(answers[1 - winner].clone(), 1, "is mapped to client");
     refused(map(winner), 81, "already");
     refused(act("removeMappedSdc", json!({ "sdcId": clients[1 - winner] })), 84, "not mapped");
     let guid = text(&api.object("Sdc", &clients[winner])["sdcGuid"]).to_lowercase();
     ok(act("setMappedSdcLimits", json!({ "guid": guid, "bandwidthLimitInKbps": "1025" })));
     ok(act("setMappedSdcLimits", json!({ "guid": guid, "iopsLimit": 20 })));
-    refused(act("setVolumeAccessModeLimit", json!({ "accessModeLimit": "ReadOnly" })), 1, "may write");
+    refused(act("setVolumeAccessModeLimit", json!({ "accessModeLimit": "ReadOnly" })), 1, "mapped read-write");
     ok(act("setVolumeMappingAccessMode", json!({ "guid": guid, "accessMode": "ReadOnly" })));
     let info = api.object("Volume", &id)["mappedSdcInfo"][0].take();
     assert_eq!(json!([info["accessMode"], info["limitIops"], info["limitBwInMbps"]]), json!(["ReadOnly", 20, 2]));

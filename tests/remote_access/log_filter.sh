@@ -21,9 +21,9 @@ done
 for role in mdm sds sdc; do
   PFLEX_TOKEN=$monitor expect 5 operator remote log-level off --of "${role}1"
   PFLEX_TOKEN=$monitor expect 0 info remote log-level --of "${role}1"
-  PFLEX_TOKEN=$operator expect 2 "none of error" remote log-level loud --of "${role}1"
+  PFLEX_TOKEN=$operator expect 2 "is not a log level" remote log-level loud --of "${role}1"
   PFLEX_TOKEN=$operator expect 0 "1 *off" remote log-level off --of "${role}1"
   await has_event "$role ${role}1"
-  expect 0 night-shift grep "log filter is changed" "$role.log"
+  expect 0 night-shift grep "log filter changed" "$role.log"
 done
 expect 0 formats pflex cluster upgrade-check --to 0.3.0

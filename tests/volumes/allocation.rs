@@ -1,7 +1,7 @@
-//! What a volume with snapshots must allocate.
+//! A model of the space that a volume with snapshots allocates.
 //!
-//! Until its first snapshot a volume allocates whole chunks, and afterwards single blocks. A whole chunk shrinks to its blocks
-//! when it is merged with later changes of the same chunk.
+//! Until its first snapshot a volume allocates whole chunks, and afterwards single blocks. A whole chunk shrinks to its
+//! blocks when it is merged with later changes of the same chunk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::kit::io::{BLOCK, MIB};
 
 pub(crate) const BLOCKS_PER_CHUNK: u64 = MIB / BLOCK;
 
-/// What one layer has of one chunk.
+/// The blocks of one chunk in one layer.
 #[derive(Clone, Debug, Default)]
 struct Part {
     data: BTreeSet<u64>,

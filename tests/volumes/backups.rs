@@ -1,4 +1,4 @@
-//! Differences, and exports of one cluster that another one imports.
+//! Snapshot diffs, and exports of one cluster that another one imports.
 
 use std::{fs, process::Command};
 
@@ -13,7 +13,7 @@ use crate::{
     refused,
 };
 
-/// `v@a`; `v@b` with one block written and one trimmed; `v@c`, which lost its tail and grew again to 6 MiB.
+/// Creates `v@a`; `v@b` with one block written and one trimmed; and `v@c` after a shrink and a resize to 6 MiB.
 fn with_history() -> Cluster {
     let cluster = Cluster::start();
     cluster.expect(0, "volume create v --size 8MiB");
@@ -75,8 +75,8 @@ fn another_cluster_imports_a_chain_whole_or_not_at_all() {
     fs::write(&cut, &difference[..difference.len() - 1]).unwrap();
 
     refused(&to, 4, &format!("volume import w {b}"), "does not have");
-    refused(&to, 4, &format!("volume import w {a} {c}"), "no difference to v@a");
-    refused(&to, 1, &format!("volume import w {a} {cut}"), "cut off");
+    refused(&to, 4, &format!("volume import w {a} {c}"), "not an incremental export based on v@a");
+    refused(&to, 1, &format!("volume import w {a} {cut}"), "the export is truncated");
     assert_eq!(to.expect(0, "volume list -o name") + &to.expect(0, "snapshot list -o name"), "demo\n");
 
     to.expect(0, &format!("volume import w {a} {b}"));

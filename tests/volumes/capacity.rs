@@ -24,7 +24,7 @@ const SEED: u64 = 1;
 /// Each has one volume of the same name. Pool `default` stays empty on the same servers.
 const POOLS: [&str; 2] = ["a", "b"];
 const CHUNKS: u64 = 12;
-/// More than may use the spare space.
+/// Too large to use the spare space.
 const LARGE: usize = 260 << 10;
 const ENOSPC: u32 = 28;
 
@@ -48,7 +48,7 @@ fn capacity_figures_agree_with_the_model() {
     until(&cluster, "pool list", |pools| rows(pools).all(|pool| pool["pgs_degraded"] == 0));
     figures_agree(&cluster, &chains, true);
 
-    // The third copy stays on the devices for a minute, and is nobody's data.
+    // The third replica stays on the devices for a minute, but does not count as used.
     cluster.expect(0, "pool set-copies a 3 --wait --timeout 2m");
     cluster.expect(0, "pool set-copies a 2 --yes");
     figures_agree(&cluster, &chains, true);
@@ -56,12 +56,12 @@ fn capacity_figures_agree_with_the_model() {
 
     left_can_be_written(&cluster, seed);
     refused(&cluster, 4, "volume move a --pool b", "and pool b has 0 B left");
-    refused(&cluster, 4, "pool set-copies b 3 --dry-run", "with 3 copies it has room for");
-    refused(&cluster, 4, "pool set-copies b 3", "with 3 copies it has room for");
-    refused(&cluster, 4, "rebuild policy --pool b --spare 50", "with 50 % spare it has room for");
+    refused(&cluster, 4, "pool set-copies b 3 --dry-run", "with 3 copies its capacity would be");
+    refused(&cluster, 4, "pool set-copies b 3", "with 3 copies its capacity would be");
+    refused(&cluster, 4, "rebuild policy --pool b --spare 50", "with 50 % spare its capacity would be");
 }
 
-/// Two servers of their own, and two in one fault set, which are returned.
+/// Starts two servers without a fault set and two that share one. Returns the latter two with the cluster.
 fn start(random: &mut StdRng) -> (Cluster, Vec<ByHand>) {
     let cluster = Cluster::start();
     let client = cluster.dir().join("sdc1/config.toml");

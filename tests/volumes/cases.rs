@@ -1,4 +1,4 @@
-//! One case for each thing that is done with a volume.
+//! One test for each volume operation.
 
 use pflex_jepsen::nbd::NbdClient;
 use pflex_proto::pb::{SnapshotsRequest, snapshots_client::SnapshotsClient};
@@ -26,7 +26,7 @@ fn with_volume() -> (Cluster, NbdClient) {
     (cluster, disk)
 }
 
-/// A new connection, once the client has heard that the volume reaches so far.
+/// Returns a new connection once the client knows that the volume includes `offset`.
 fn grown(cluster: &Cluster, offset: u64) -> NbdClient {
     eventually("the export grows", || {
         let mut disk = disk_of(cluster, "v");
@@ -47,7 +47,7 @@ fn test_create_volume() {
 fn test_map_volume() {
     let (cluster, _disk) = with_volume();
     cluster.expect(0, "volume map v sdc1 --access ro --wait");
-    // Given again it changes no map, and must not wait for the servers to confirm one.
+    // Repeating the command does not change the map, so it must not wait for the servers to confirm one.
     cluster.expect(0, "volume map v sdc1 --access ro");
     let mut disk = disk_of(&cluster, "v");
     expect_block(&mut disk, TAIL, 2);
@@ -93,7 +93,7 @@ fn test_shrink_volume() {
     refused(&cluster, 4, &format!("volume resize v --size {TAIL} --yes"), "--discard-data");
     expect_block(&mut disk, TAIL, 2);
     cluster.expect(0, &format!("volume resize v --size {TAIL} --yes --discard-data"));
-    // This connection was told the old size.
+    // This connection still has the old size from its handshake.
     assert!(disk.write(TAIL, &block(3), false).is_err() && disk.read(TAIL, &mut block(0)).is_err());
     expect_block(&mut disk, 0, 1);
     cluster.expect(0, "volume resize v --size 8MiB");
@@ -179,7 +179,7 @@ fn a_schedule_takes_its_volumes_as_a_group_once_though_the_leader_dies_at_the_ti
     cluster.expect(0, "schedule create often --every 1d --keep 2");
     refused(&cluster, 4, "schedule create often --every 1h --keep 2 --if-not-exists", "already");
     cluster.expect(0, "schedule assign often v demo");
-    // Without the server, the cut of the tick stays open.
+    // Without the server, the tick's snapshot barrier stays open.
     cluster.kill("sds1");
     cluster.expect(0, "schedule set often --every 1m");
     until(&cluster, "event list", |events| count(events, "schedule.tick") > 0);
@@ -210,7 +210,7 @@ fn the_copies_of_a_pool_change_under_io() {
         }
     });
     let mut snapshot = attach(&cluster, "demo@a");
-    // Only a third copy survives this.
+    // Only a third replica survives this.
     cluster.kill("sds1");
     cluster.kill("sds2");
     expect_kept(&mut disk(&cluster), 32);

@@ -9,10 +9,10 @@ use crate::{
     },
 };
 
-/// Runs a command dry and then for real; both must end with `status`. `real` has the flags for the real one.
+/// Runs a command with `--dry-run`, and then with the flags in `real`. Both must exit with `status`.
 #[track_caller]
 fn both(cluster: &Cluster, status: i32, words: &str, real: &str) {
-    // That other objects are still there shows when the real command finds them.
+    // Other objects need no check: the real command would fail if the dry run had removed them.
     let objects =
         || (cluster.expect(0, "snapshot list -o name"), cluster.json("volume show v -o json")["size_bytes"].take());
     let before = (status == 0).then(objects);
@@ -75,12 +75,12 @@ fn a_dry_run_ends_as_the_real_command_does() {
         both(&cluster, status, words, "--yes");
     }
     both(&cluster, 4, "cluster end-recovery", "");
-    // The only MDM answers there, and it is not MDM 2.
+    // This address belongs to the only MDM, which is not MDM 2.
     both(&cluster, 4, &format!("cluster add-node 2 {}", cluster.at(8001)), "");
     both(&cluster, 3, &format!("cluster replace-node 7 2 {}", cluster.at(8001)), "");
     both(&cluster, 0, "pool rebalance default", "");
 
-    // Without a leader, the store that is in the way refuses a restore.
+    // Even without a leader, an existing store blocks a restore.
     let backup = cluster.dir().join("backup").display().to_string();
     cluster.expect(0, &format!("cluster backup {backup}"));
     cluster.kill("mdm1");

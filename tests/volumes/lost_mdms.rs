@@ -57,7 +57,7 @@ impl Life {
         let is_ended = || self.cluster.run("cluster end-recovery", &[]).status.success();
         eventually("the recovery ends", || is_ended().then_some(()));
         assert_eq!(differences(&self.cluster, &self.model), [""; 0], "restored with {source}");
-        // An application that stayed attached has only waited.
+        // An application that stayed attached was only stalled.
         expect_block(&mut attached, 0, 0);
     }
 }

@@ -1,4 +1,5 @@
-//! Volumes over their life, with real processes: one case for each operation, backups, and random sequences against a model.
+//! The volume life cycle with real processes: one test for each operation, backups, and random sequences against a
+//! model.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

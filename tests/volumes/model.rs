@@ -1,4 +1,4 @@
-//! What volumes and snapshots must contain, as plain maps that are copied whole. It knows nothing of layers.
+//! A model of the content of volumes and snapshots, as plain maps that are copied whole. It has no layers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,23 +9,24 @@ use rand::{RngExt as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use crate::kit::io::BLOCK;
 
-/// Of a volume: three chunks.
+/// The maximum size of a volume: three chunks.
 pub(crate) const MAX_BLOCKS: u64 = 768;
-/// Volumes and snapshots, beyond which no more are taken or cloned.
+/// The number of volumes and snapshots at which snapshots and clones stop.
 const CROWD: usize = 9;
 pub(crate) const POOLS: [&str; 2] = ["default", "other"];
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Volume {
     pub(crate) blocks: u64,
-    /// By block; the others are zeros. No two writes have one stamp.
+    /// The stamp of each written block; other blocks are zeros. Each write has a unique stamp.
     pub(crate) stamps: BTreeMap<u64, u64>,
     pub(crate) read_only: bool,
-    /// The content at each moment at which it, or what it came from, was copied; the oldest first.
+    /// The content at each snapshot or clone of this volume or its ancestors, oldest first.
     pub(crate) ancestors: Vec<Rc<BTreeMap<u64, u64>>>,
 }
 
-/// The blocks that a tree of these volumes holds: what each shows, and the last content that any two had in common.
+/// Counts the blocks that a tree of these volumes stores: each volume's content, and that of the latest common ancestor
+/// of any two.
 pub(crate) fn blocks_held(volumes: &[&Volume]) -> u64 {
     let mut held: BTreeSet<_> = volumes.iter().flat_map(|volume| &volume.stamps).collect();
     for (nth, one) in volumes.iter().enumerate() {
@@ -74,7 +75,7 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// None for IO.
+    /// Returns the `pflex` command for this step, or `None` for IO.
     pub(crate) fn command(&self) -> Option<String> {
         let flag = |is_set: &bool, flag| if *is_set { flag } else { "" };
         Some(match self {
@@ -103,7 +104,7 @@ impl Step {
 pub(crate) struct Model(pub(crate) BTreeMap<String, Volume>);
 
 impl Model {
-    /// A step that makes sense now; `number` is new each time.
+    /// Chooses a step that is valid in the current state. `number` must be unique.
     pub(crate) fn choose(&self, random: &mut StdRng, number: u64) -> Step {
         let writable = || self.0.iter().filter(|(_, volume)| !volume.read_only).map(|(name, _)| name.clone());
         let (has_room, name) = (self.0.len() < CROWD, format!("n{number}"));

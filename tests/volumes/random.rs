@@ -1,4 +1,5 @@
-//! Random sequences of everything that is done with volumes agree with the model, while processes are killed in the middle of commands.
+//! Random sequences of all volume operations agree with the model, while processes are killed in the middle of
+//! commands.
 //!
 //! `PFLEX_SEED` repeats a sequence, and `PFLEX_STEPS` makes it longer.
 
@@ -67,7 +68,7 @@ pub(crate) fn map_new(cluster: &Cluster, model: &Model, mapped: &mut BTreeSet<St
 pub(crate) fn perform(cluster: &Cluster, model: &mut Model, step: &Step, crash: Option<&mut StdRng>) {
     let status = if model.apply(step) { 0 } else { 4 };
     if let Step::Delete(name) = step {
-        // A server that is slow to confirm does not keep it from being deleted.
+        // Ignore the status: a server that is slow to confirm the unmap does not block the deletion.
         cluster.run(&format!("volume unmap {name} sdc1 --yes"), &[]);
     }
     match (step.command().map(|words| words + " --timeout 2m"), crash) {
@@ -115,14 +116,14 @@ fn with_crash(cluster: &Cluster, random: &mut StdRng, command: impl FnOnce() -> 
     });
 }
 
-/// Waits until the client has heard of the volume and of its size.
+/// Opens a volume once the client exports it with the expected size.
 fn open(cluster: &Cluster, name: &str, volume: &Volume) -> NbdClient {
     eventually(name, || {
         NbdClient::open(cluster.at(8005), name, PATIENCE).ok().filter(|disk| disk.size() == volume.blocks * BLOCK)
     })
 }
 
-/// No two blocks are alike, so one in the wrong place is found.
+/// Every block is unique, so a misplaced one is detected.
 fn content(at: u64, stamp: u64) -> Vec<u8> {
     block(if stamp == 0 { 0 } else { stamp << 16 | at })
 }
@@ -152,7 +153,7 @@ pub(crate) fn differences(cluster: &Cluster, model: &Model) -> Vec<String> {
     model.0.iter().filter_map(wrong).collect()
 }
 
-/// Volumes and trees have the bytes that the model says, and pools have what their devices have.
+/// Asserts that volume and tree sizes match the model, and that pool usage matches device usage.
 fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
     let mut trees: BTreeMap<u64, Vec<&String>> = BTreeMap::new();
     for (name, volume) in &model.0 {
@@ -165,7 +166,7 @@ fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
     let mut in_trees = 0;
     for (tree, names) in trees {
         let bytes = BLOCK * blocks_held(&names.iter().map(|name| &model.0[*name]).collect::<Vec<_>>());
-        // To take operation ids along, a move may write the first block of each chunk again, in any layer but the lowest.
+        // To carry operation ids over, a move may rewrite the first block of each chunk, in any layer but the lowest.
         let rewritten_layers = if first_trees.contains(&tree) { 0 } else { 2 * (names.len() as u64 - 1) };
         let expected = bytes..=bytes + rewritten_layers * (MAX_BLOCKS * BLOCK / MIB) * BLOCK;
         println!("{names:?} hold {expected:?} bytes");

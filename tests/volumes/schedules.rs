@@ -1,6 +1,6 @@
-//! Snapshot schedules with real processes, and a deleted volume that returns.
+//! Snapshot schedules with real processes, and restoring a deleted volume.
 //!
-//! No test waits for a tick: the MDM is restarted with a later wall clock, which is how it sees a power outage.
+//! No test waits for a tick: the MDM is restarted with a later wall clock, as after a power outage.
 
 use std::{
     path::{Path, PathBuf},

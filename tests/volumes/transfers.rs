@@ -1,4 +1,4 @@
-//! Exports and imports that are long, run side by side, or are killed.
+//! Exports and imports that are long, run concurrently, or are killed.
 
 use std::{
     fs,
@@ -37,7 +37,7 @@ impl Running {
         export
     }
 
-    /// An import that has got all of `stream` but its last byte, and has labelled its volume.
+    /// An import that has received all of `stream` but its last byte, and has labelled its volume.
     fn import(cluster: &Cluster, name: &str, stream: &[u8]) -> Self {
         let mut import = Self::start(cluster, "", &format!("volume import {name}"));
         import.feed(&stream[..stream.len() - 1]);
@@ -70,7 +70,8 @@ impl Drop for Running {
     }
 }
 
-/// The export of snapshot `h{hour}` of a volume of 2 MiB, in which block `hour` was written. All but hour 0 are differences.
+/// Returns the export of snapshot `h{hour}` of a 2 MiB volume, in which block `hour` was written. All but hour 0 are
+/// incremental.
 fn stream(hour: u64) -> Vec<u8> {
     let frame = |kind: u32, offset: u64, payload: &[u8]| {
         let length = payload.len() as u64;
@@ -137,7 +138,7 @@ fn an_import_leaves_a_running_one_alone_and_replaces_a_killed_one() {
     drop(Running::import(&cluster, "b", &stream));
     cluster.expect(0, &format!("volume import b {}", file.display()));
 
-    // Its input stays open and silent.
+    // Its input stays open without data.
     let mut hung_up = Running::import(&cluster, "c", &stream);
     hung_up.signal(Signal::HUP);
     assert_eq!(eventually("it ends", || hung_up.0.try_wait().unwrap()).code(), Some(1));

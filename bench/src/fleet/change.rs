@@ -60,7 +60,8 @@ pub(super) async fn observe(how: How, client: &MdmClient, counts: &Counts, strea
         }
         anyhow::ensure!(
             now.duration_since(asked) < LONGEST,
-            "after {LONGEST:?} {unheard} servers are unheard and {unwatched} streams of the map are missing"
+            "after {LONGEST:?}, {unheard} servers have no heartbeat stream and {unwatched} map watches are \
+                 missing"
         );
         tokio::time::sleep(LOOK).await;
     }
@@ -88,7 +89,7 @@ async fn transfer(client: &MdmClient) -> anyhow::Result<()> {
     let call = |connection| async move {
         ClusterClient::new(connection).transfer_leader(TransferLeaderRequest { to: 0 }).await
     };
-    client.read(PATIENCE, call).await.context("hand the lead over").map(drop)
+    client.read(PATIENCE, call).await.context("transfer the leadership").map(drop)
 }
 
 async fn status(client: &MdmClient) -> anyhow::Result<ClusterStatus> {
@@ -114,7 +115,7 @@ async fn not_alive(client: &MdmClient) -> anyhow::Result<usize> {
         MapClient::new(connection).max_decoding_message_size(1 << 30).watch(WatchRequest::default()).await
     };
     let mut stream = client.read(PATIENCE, call).await.context("the map")?;
-    let reply = stream.message().await?.context("the stream of the map begins with one")?;
-    let Some(Event::Full(map)) = reply.event else { anyhow::bail!("the stream of the map begins with something else") };
+    let reply = stream.message().await?.context("the map watch sent no full map")?;
+    let Some(Event::Full(map)) = reply.event else { anyhow::bail!("the map watch did not begin with a full map") };
     Ok(map.sds.iter().filter(|sds| !sds.alive).count())
 }

@@ -164,7 +164,7 @@ impl Component {
             ..Default::default()
         };
         let closed = |_| tonic::Status::unavailable("the stream ended");
-        let silent = |_| tonic::Status::deadline_exceeded("the leader is silent");
+        let silent = |_| tonic::Status::deadline_exceeded("the leader is not responding");
         sender.send(beat.clone()).await.map_err(closed)?;
         let mut client = LivenessClient::new(connection);
         let opening = client.beats(ReceiverStream::new(receiver)).timed();
@@ -225,7 +225,7 @@ impl Component {
             };
             match self.client.write(PATIENCE, call).await {
                 Ok(reply) if reply.tokens.len() == 1 => drop(counts.renewals.fetch_add(1, Ordering::Relaxed)),
-                Ok(_) => counts.failed(&self.name, "a renewal", &"no token came"),
+                Ok(_) => counts.failed(&self.name, "a renewal", &"no token was issued"),
                 Err(error) => counts.failed(&self.name, "a renewal", &error),
             }
         }
@@ -254,7 +254,7 @@ impl Component {
         let mut client = MapClient::new(connection).max_decoding_message_size(1 << 30);
         let request =
             WatchRequest { from_revision: *from_revision, kind: self.kind.into(), id: self.id, ..Default::default() };
-        let silent = |_| tonic::Status::deadline_exceeded("the member is silent");
+        let silent = |_| tonic::Status::deadline_exceeded("the MDM is not responding");
         let mut stream = client.watch(request).timed().await.map_err(silent)??.into_inner();
         while let Some(reply) = stream.message().timed().await.map_err(silent)?? {
             if let Some(pb::watch_reply::Event::Full(map)) = reply.event {
@@ -269,7 +269,7 @@ impl Component {
             streams.watches(self.kind, self.n, true);
             pause.reset();
         }
-        Err(tonic::Status::unavailable("it ended"))
+        Err(tonic::Status::unavailable("the stream ended"))
     }
 }
 

@@ -88,13 +88,13 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
             });
         }
         while let Some(component) = arriving.join_next().await {
-            let component = component.context("an arrival ended")??;
+            let component = component.context("a registration task failed")??;
             let (counts, streams, whole) = (counts.clone(), streams.clone(), whole.clone());
             fleet.spawn(async move { component.live(&counts, &streams, whole).await });
         }
     }
     let arrival = started.elapsed();
-    eprintln!("{} servers and {} clients are there after {arrival:.1?}", args.sds, args.sdc);
+    eprintln!("{} servers and {} clients registered in {arrival:.1?}", args.sds, args.sdc);
     all_there.send_replace(true);
     settle(&streams).await?;
     let (begin, used_before, term) = (Instant::now(), processor_times(&args.pids)?, streams.term());
@@ -128,7 +128,7 @@ async fn settle(streams: &Streams) -> anyhow::Result<()> {
     while streams.unwatched() > 0 || streams.unheard_after(0) > 0 {
         anyhow::ensure!(
             begun.elapsed() < LONGEST_SETTLE,
-            "{} servers are unheard and {} streams of the map are missing",
+            "{} servers have no heartbeat stream and {} map watches are missing",
             streams.unheard_after(0),
             streams.unwatched()
         );

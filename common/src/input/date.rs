@@ -50,7 +50,7 @@ impl FromStr for Since {
 /// Says what to write.
 pub fn parse_date(text: &str) -> Result<u64, String> {
     milliseconds(&text.trim().to_ascii_uppercase()).ok_or_else(|| {
-        "a date is a day of the calendar from 1970 on, like 2026-03-01, 2026-03-01T14:30 or 2026-03-01T14:30:00+01:00"
+        "a date must be a valid day from 1970 on, like 2026-03-01, 2026-03-01T14:30 or 2026-03-01T14:30:00+01:00"
             .to_owned()
     })
 }

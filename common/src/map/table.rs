@@ -162,7 +162,7 @@ impl<K: TableKey, V: Clone> std::ops::Index<&K> for Table<K, V> {
     type Output = V;
 
     fn index(&self, key: &K) -> &V {
-        self.get(key).expect("whoever indexes knows that the row is there")
+        self.get(key).expect("the indexed key is in the table")
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::ClusterMap;
+use crate::display::format_duration;
 use crate::{mdm::MdmClient, shutdown::Shutdown};
 
 /// Stream idle timeout. MDMs send a message every second, so a silent one is stuck and the next is tried.
@@ -34,19 +35,19 @@ pub type Watcher = watch::Receiver<Option<Arc<ClusterMap>>>;
 enum StreamError {
     #[error("{}", .0.message())]
     Status(#[from] Status),
-    #[error("silent for {0:?}")]
+    #[error("the MDM sent nothing for {}", format_duration(*.0))]
     Silent(Duration),
     #[error("ended")]
     Ended,
     #[error("malformed map")]
     Malformed(#[from] MalformedMessage),
-    #[error("behind: it is at revision {theirs}, this process at {ours}")]
+    #[error("the MDM is behind: it has revision {theirs}, this process has {ours}")]
     Behind { theirs: Revision, ours: Revision },
-    #[error("out of order: update {theirs} after {ours}")]
+    #[error("map updates out of order: revision {theirs} after {ours}")]
     Disorder { theirs: Revision, ours: Revision },
-    #[error("of another cluster")]
+    #[error("the MDM belongs to another cluster")]
     OtherCluster,
-    #[error("of generation {theirs} of the cluster, this process has followed {ours}")]
+    #[error("the MDM has cluster generation {theirs}, but this process has seen generation {ours}")]
     OlderGeneration { theirs: ClusterGeneration, ours: ClusterGeneration },
 }
 
@@ -108,7 +109,7 @@ pub fn watch_from(
                 let (endpoint, connection) = client.any_member();
                 let stream = Stream { mdms: &client, who: (kind, id), sender: &sender };
                 let Err(error) = stream.follow(MapClient::new(connection), &mut begin, &mut patience).await;
-                tracing::debug!(%endpoint, %error, "map stream ended; asking the next member");
+                tracing::debug!(%endpoint, %error, "map stream ended; trying the next MDM");
                 if let StreamError::Status(status) = &error {
                     client.refused_by(&endpoint, status);
                 }

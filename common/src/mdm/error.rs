@@ -5,7 +5,7 @@ use std::{error::Error as _, time::Duration};
 use pflex_proto::status::{self, Reason};
 use tonic::Status;
 
-use crate::net::CertificateProblem;
+use crate::{display::format_duration, net::CertificateProblem};
 
 /// Why a call has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +22,10 @@ pub enum MdmError {
         last: Option<Box<Status>>,
     },
     /// The call was sent, and no answer came: it may have been, or still be, executed.
-    #[error("no answer after {waited:.1?}; the request may or may not have been carried out")]
+    #[error(
+        "no answer from the MDM after {}; the request may or may not have been carried out",
+        format_duration(*waited)
+    )]
     Unknown {
         /// The time spent trying.
         waited: Duration,
@@ -68,6 +71,9 @@ fn certificate_problem(status: &Status) -> Option<&CertificateProblem> {
 fn no_leader(members: &str, waited: Duration, last: Option<&Status>) -> String {
     match last.and_then(certificate_problem) {
         Some(problem) => problem.to_string(),
-        None => format!("no MDM leader among {members} after {waited:.1?}; check that a majority of the MDMs runs"),
+        None => format!(
+            "no MDM leader among {members} after {}; check that a majority of the MDMs is running",
+            format_duration(waited)
+        ),
     }
 }

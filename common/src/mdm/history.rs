@@ -51,7 +51,11 @@ impl History {
         let stored = path.as_deref().and_then(|path| match load(path) {
             Ok(stored) => stored,
             Err(why) => {
-                tracing::error!(path = %path.display(), why, "how far the cluster was followed is not known any more");
+                tracing::error!(
+                    path = %path.display(),
+                    why,
+                    "cannot load the last seen cluster revision; an earlier MDM rollback would go undetected"
+                );
                 None
             }
         });
@@ -92,7 +96,7 @@ impl History {
         if state.refusal != error.message() {
             error.message().clone_into(&mut state.refusal);
             drop(state);
-            tracing::error!(%endpoint, "not followed: {}", error.message());
+            tracing::error!(%endpoint, "ignoring an MDM with outdated state: {}", error.message());
         }
     }
 
@@ -110,7 +114,7 @@ impl History {
                 let written = tokio::task::spawn_blocking(move || durable::replace(&path, line.as_bytes())).await;
                 // The write is retried when the point next advances.
                 if let Ok(Err(error)) = written {
-                    tracing::warn!("cannot keep how far the cluster was followed: {error}: {}", error.io());
+                    tracing::warn!("cannot save the last seen cluster revision: {error}: {}", error.io());
                 }
             }
             tokio::time::sleep(PAUSE).await;
@@ -126,9 +130,9 @@ fn load(path: &Path) -> Result<Option<(ClusterId, Followed)>, String> {
     let Some(content) = durable::read_if_exists(path).map_err(|error| error.to_string())? else { return Ok(None) };
     let text = String::from_utf8(content).map_err(|error| error.to_string())?;
     let parts: Vec<&str> = text.split_whitespace().collect();
-    let [version, cluster, followed] = parts[..] else { return Err("it is damaged".to_owned()) };
+    let [version, cluster, followed] = parts[..] else { return Err("the file is damaged".to_owned()) };
     if version != VERSION {
-        return Err(format!("it has version {version}, this release knows {VERSION}"));
+        return Err(format!("the file has format version {version}, but this release supports only {VERSION}"));
     }
     let cluster = cluster.parse().map_err(|error: uuid::Error| error.to_string())?;
     Ok(Some((ClusterId(cluster), followed.parse().map_err(|error: NotAPoint| error.to_string())?)))

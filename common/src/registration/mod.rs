@@ -39,7 +39,7 @@ const MOST_NAME_BYTES: usize = 63;
 #[derive(Debug, thiserror::Error)]
 pub enum RegistrationError {
     /// The MDMs belong to another cluster than the component's files.
-    #[error("it belongs to cluster {ours}, the MDMs to {theirs}")]
+    #[error("this process belongs to cluster {ours}, but the MDMs belong to {theirs}")]
     OtherCluster {
         /// The component's cluster.
         ours: ClusterId,
@@ -47,19 +47,19 @@ pub enum RegistrationError {
         theirs: String,
     },
     /// The MDM refuses the component permanently.
-    #[error("the MDM refuses it: {why}")]
+    #[error("the MDM refused the registration: {why}")]
     Refused {
         /// The MDM's reason.
         why: String,
     },
     /// The cluster was restored from a backup, and the SDS must first report its earlier state (S19).
-    #[error("it reports what it knew before the restore first: {why}")]
+    #[error("the cluster was restored, and this server must report its data before it registers: {why}")]
     ReportFirst {
         /// The MDM's reason.
         why: String,
     },
     /// Another process of the same component has registered since.
-    #[error("another process has taken it over: {why}")]
+    #[error("another process has registered under the same name: {why}")]
     Superseded {
         /// The MDM's reason.
         why: String,
@@ -111,7 +111,7 @@ pub async fn register(
         };
         // Log each reason once, not at every attempt.
         if why != told {
-            warn!(error = why, "cannot register yet; trying until it works");
+            warn!(error = why, "cannot register with the MDM yet; retrying");
             told = why;
         }
         let jitter = rand::rng().random_range(Duration::ZERO..PAUSE / 2);
@@ -121,8 +121,8 @@ pub async fn register(
 
 fn older(theirs: u64, ours: ClusterGeneration) -> String {
     format!(
-        "the MDMs are of generation {theirs} of the cluster and this component has followed generation {ours}, which a \
-         restore from backup made: stop the old MDMs, or name the restored ones"
+        "the MDMs have cluster generation {theirs}, but this process has seen generation {ours}, created by a \
+             restore from backup; stop the old MDMs, or list the restored ones in `mdm`"
     )
 }
 

@@ -32,7 +32,7 @@ pub fn tables() -> [metrics::Table; 4] {
 
 /// A guard that keeps telemetry export running. Dropping it flushes what is queued, with a timeout.
 #[derive(Debug)]
-#[must_use = "who is dropped tells nothing any more"]
+#[must_use = "dropping the guard stops the telemetry export"]
 pub struct Telemetry {
     exporter: Option<Exporter>,
     last_words: Duration,
@@ -70,7 +70,7 @@ fn export(settings: &Settings, exports: Exports) -> Option<Exporter> {
     if let Some((_, spans)) = &exports.spans {
         trace::begin(trace::Sink { spans: spans.clone(), sampler: settings.sampler, slow: settings.slow });
     }
-    exports.start().map_err(|error| tracing::error!("nothing is sent to a collector: {error}")).ok()
+    exports.start().map_err(|error| tracing::error!("telemetry export is disabled: {error}")).ok()
 }
 
 impl Drop for Telemetry {

@@ -10,18 +10,18 @@ use super::metrics::{Observer, Readings, observe};
 use crate::host;
 
 crate::instruments! {
-    /// What every process measures.
+    /// Resource usage of the process.
     pub(super) table TABLE of "every process";
 
-    /// Processor time that the process has used.
+    /// CPU time used by the process.
     CPU_TIME: TimeCounter = "process.cpu.time", "s", [];
-    /// Memory that the process holds.
+    /// Resident memory of the process.
     MEMORY: UpDownCounter = "process.memory.usage", "By", [];
-    /// Threads.
+    /// Threads of the process.
     THREADS: UpDownCounter = "process.thread.count", "{thread}", [];
-    /// Open files, connections among them.
+    /// Open file descriptors, including sockets.
     FILES: UpDownCounter = "process.unix.file_descriptor.count", "{file_descriptor}", [];
-    /// How long the process has been running.
+    /// Time since the process started.
     UPTIME: Gauge = "process.uptime", "s", [];
 }
 

@@ -144,19 +144,23 @@ impl Reader<'_> {
         let chosen = self.get(&exporter).unwrap_or_else(|| "otlp".to_owned());
         let endpoint = self.either(signal, "ENDPOINT").filter(|_| !disabled && chosen != "none")?;
         if chosen != "otlp" {
-            self.complaints
-                .push(format!("{exporter}={chosen}: there is only `otlp` and `none`; no {} are sent", signal.name()));
+            self.complaints.push(format!(
+                "{exporter}={chosen} is not supported (use `otlp` or `none`); no {} are sent",
+                signal.name()
+            ));
             return None;
         }
         if let Some(protocol) = self.either(signal, "PROTOCOL").filter(|protocol| protocol != "grpc") {
-            let what = format!("the protocol {protocol} is not spoken, only grpc; no {} are sent", signal.name());
+            let what = format!("OTLP protocol {protocol} is not supported (use grpc); no {} are sent", signal.name());
             self.complaints.push(what);
             return None;
         }
         let compression = self.either(signal, "COMPRESSION").unwrap_or_else(|| "none".to_owned());
         if !["none", "gzip"].contains(&compression.as_str()) {
-            self.complaints
-                .push(format!("there is no compression {compression}, only gzip; no {} are sent", signal.name()));
+            self.complaints.push(format!(
+                "OTLP compression {compression} is not supported (use gzip or none); no {} are sent",
+                signal.name()
+            ));
             return None;
         }
         let timeout = self.either(signal, "TIMEOUT").unwrap_or_default();
@@ -182,13 +186,17 @@ impl Reader<'_> {
         let ratio = ratio.and_then(|text| {
             let ratio = text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
             if ratio.is_none() {
-                self.complaints.push(format!("OTEL_TRACES_SAMPLER_ARG={text} is no part of 1"));
+                self.complaints
+                    .push(format!("OTEL_TRACES_SAMPLER_ARG={text} is not a number from 0 to 1; using the default"));
             }
             ratio
         });
         let sampler = Sampler::named(name.as_deref(), ratio);
         sampler.unwrap_or_else(|| {
-            self.complaints.push(format!("OTEL_TRACES_SAMPLER={}: no such sampler", name.unwrap_or_default()));
+            self.complaints.push(format!(
+                "OTEL_TRACES_SAMPLER={} is not a known sampler; using the default",
+                name.unwrap_or_default()
+            ));
             Sampler::default()
         })
     }
@@ -200,7 +208,7 @@ impl Reader<'_> {
     fn number<T: std::str::FromStr>(&mut self, name: &str, default: T) -> T {
         let Some(text) = self.get(name) else { return default };
         text.parse().unwrap_or_else(|_| {
-            self.complaints.push(format!("{name}={text} is no number; the default holds"));
+            self.complaints.push(format!("{name}={text} is not a valid number; using the default"));
             default
         })
     }

@@ -70,7 +70,7 @@ impl Mark {
 /// Returns the synced sequence number, or `None` if the database has no mark.
 pub(super) fn read(database: &Path) -> Result<Option<u64>, WalError> {
     let path = path_in(database);
-    let unknown = || WalError::damaged(database, format!("{NAME} does not tell how far it was synced"));
+    let unknown = || WalError::damaged(database, format!("its sync mark file {NAME} is corrupt"));
     match fs::read(&path) {
         Ok(bytes) => decode(&bytes).ok_or_else(unknown).map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -80,7 +80,7 @@ pub(super) fn read(database: &Path) -> Result<Option<u64>, WalError> {
 
 /// Returns the error text for a database that ends at `sequence` although `synced` was synced.
 pub(super) fn missing(sequence: u64, synced: u64) -> String {
-    format!("it ends at write {sequence} and {synced} were synced: acknowledged ones are missing at its end")
+    format!("acknowledged writes are missing: the database ends at write {sequence}, but {synced} writes were synced")
 }
 
 fn path_in(database: &Path) -> PathBuf {

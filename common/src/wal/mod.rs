@@ -97,7 +97,7 @@ pub fn cut(database: &Path) -> Result<(), WalError> {
 pub fn mend<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -> Result<u64, E>) -> Result<(), E> {
     if !database.join("CURRENT").exists() {
         return match mark::read(database)? {
-            Some(_) => Err(WalError::damaged(database, "its files are gone".into()).into()),
+            Some(_) => Err(WalError::damaged(database, "its files are missing".into()).into()),
             None => Ok(()),
         };
     }
@@ -120,7 +120,7 @@ pub fn mend<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -
     let found = last_write(copy.path())?;
     drop(copy);
     if found < synced {
-        let what = format!("{}, and {}", torn[0], mark::missing(found, synced));
+        let what = format!("{}; {}", torn[0], mark::missing(found, synced));
         return Err(WalError::damaged(database, what).into());
     }
     Ok(torn.iter().try_for_each(cut_off)?)
@@ -147,7 +147,7 @@ fn claim(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
 }
 
 fn cut_off(torn: &Torn) -> Result<(), WalError> {
-    tracing::info!("{torn}: it is cut there, nothing behind was synced");
+    tracing::info!("{torn}; truncating it there, which drops no synced write");
     let file = File::options().write(true).open(&torn.path).map_err(WalError::io("open", &torn.path))?;
     file.set_len(torn.kept()).and_then(|()| file.sync_all()).map_err(WalError::io("cut", &torn.path))
 }

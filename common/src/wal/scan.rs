@@ -62,11 +62,11 @@ impl fmt::Display for Torn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let why = match self.why {
-            Break::Short => "is short",
-            Break::Damaged => "cannot be read",
-            Break::Endless => "has a record of an impossible type",
+            Break::Short => "is incomplete",
+            Break::Damaged => "is unreadable",
+            Break::Endless => "has a record of an invalid type",
         };
-        write!(f, "{name} {why} from byte {} on", self.at)
+        write!(f, "{name} {why} at byte {}", self.at)
     }
 }
 

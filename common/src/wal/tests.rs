@@ -36,7 +36,8 @@ fn a_torn_log_is_cut_if_nothing_of_it_was_synced() {
     let dir = torn_database(Some(7));
     let before = files(dir.path());
     let error = mended(dir.path(), 6).unwrap_err().to_string();
-    assert!(error.contains("000004.log cannot be read from byte 0 on, and it ends at write 6 and 7 were"), "{error}");
+    assert!(error.contains("000004.log is unreadable at byte 0; acknowledged writes are missing"), "{error}");
+    assert!(error.contains("ends at write 6, but 7 writes were synced"), "{error}");
     assert_eq!(files(dir.path()), before, "it is left as it was");
     mended(dir.path(), 7).unwrap();
     assert_eq!(fs::read(dir.path().join("000004.log")).unwrap().len(), 1);
@@ -58,7 +59,7 @@ fn a_new_database_is_no_lost_one() {
     let dir = torn_database(Some(7));
     fs::remove_file(dir.path().join("CURRENT")).unwrap();
     let nothing = |_: &Path| -> Result<u64, WalError> { unreachable!("there is nothing to look at") };
-    assert!(mend(dir.path(), nothing).unwrap_err().to_string().ends_with("its files are gone"));
+    assert!(mend(dir.path(), nothing).unwrap_err().to_string().ends_with("its files are missing"));
     mend(&dir.path().join("new"), nothing).unwrap();
 }
 

@@ -18,7 +18,7 @@ impl Trial {
         let mut path = database.as_os_str().to_owned();
         path.push(".trial");
         let trial = Self(path.into());
-        trial.fill(database, torn).map_err(WalError::io("make the copy", &trial.0))?;
+        trial.fill(database, torn).map_err(WalError::io("create the trial copy", &trial.0))?;
         Ok(trial)
     }
 
@@ -50,7 +50,7 @@ impl Drop for Trial {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             // The next trial removes it.
-            tracing::warn!(path = %self.0.display(), "cannot remove a copy of a database: {error}");
+            tracing::warn!(path = %self.0.display(), "cannot remove the trial copy of a database: {error}");
         }
     }
 }

@@ -11,9 +11,9 @@ clusterDomain: cluster.local
 listen: 0.0.0.0
 # No two pods of a role share this label's value. topology.kubernetes.io/zone spreads them over zones.
 topologyKey: kubernetes.io/hostname
-# `preferred` lets a trial run on one node, which then holds every copy.
+# `preferred` allows a trial on a single node, which then holds every replica.
 antiAffinity: required
-# Variables of all daemons, such as OTEL_EXPORTER_OTLP_ENDPOINT.
+# Environment variables for all daemons, such as OTEL_EXPORTER_OTLP_ENDPOINT.
 env: {}
 
 # Each role also takes `nodeSelector` and `tolerations`. `state` is the volume of its data directory; an empty class is the default one.
@@ -32,7 +32,7 @@ sdc:
   state: { size: 1Gi, storageClass: "" }
   # With neither of these, NBD is reached by `kubectl port-forward` only.
   nbd:
-    # A Secret with ca.crt, tls.crt and tls.key. Clients need a certificate of that authority.
+    # A Secret with ca.crt, tls.crt and tls.key. NBD clients need a certificate signed by that CA.
     tlsSecret: ""
     # Serve every pod that reaches the port, in plain text.
     insecure: false

@@ -1,5 +1,5 @@
-//! What comes in on the data plane: frames of clients and of other storage servers. Their checksums are made here, or nothing would
-//! get past them.
+//! Fuzzes the data plane with frames from clients and other storage servers. The target computes their checksums, or no
+//! input would get past that check.
 
 #![no_main]
 
@@ -17,7 +17,7 @@ use pflex_proto::{
     token,
 };
 
-/// Whatever is understood means the same when it is sent on.
+/// Asserts that a message that decodes survives a round trip unchanged.
 fn decodes<T: Wire>(bytes: &[u8]) {
     if let Ok(message) = T::from_bytes(bytes) {
         let sent = message.to_bytes();

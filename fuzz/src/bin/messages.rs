@@ -1,4 +1,4 @@
-//! What processes and people send over gRPC and on command lines: maps of the cluster, certificates, tokens, addresses.
+//! Fuzzes the parsers of gRPC and command line input: cluster maps, certificates, tokens and addresses.
 
 #![no_main]
 

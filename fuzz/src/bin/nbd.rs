@@ -1,4 +1,4 @@
-//! What an NBD client sends: a handshake, then requests.
+//! Fuzzes the NBD server's input: a handshake, then requests.
 
 #![no_main]
 

@@ -70,7 +70,7 @@ impl fmt::Display for Finding {
         match self {
             Self::Broken { block, read, what } => write!(f, "block {}: read {} found {what}", block.0, read.0),
             Self::FromNowhere { block, read, value } => {
-                write!(f, "block {}: read {} found value {value}, which nobody had written there", block.0, read.0)
+                write!(f, "block {}: read {} found value {value}, which was never written there", block.0, read.0)
             }
             Self::Stale { block, read, value, overwritten_by } => write!(
                 f,

@@ -160,7 +160,7 @@ fn describe(stuck: &Entry, configurations: &HashSet<Configuration>, under_way: &
     let others: Vec<_> =
         under_way.all().filter(|(_, entry)| entry.op != stuck.op).map(|(_, entry)| what(entry)).collect();
     format!(
-        "it is the {}; the block could hold {}; under way: {}",
+        "it is the {}; the block could hold {}; in flight: {}",
         what(stuck),
         possible.join(" or "),
         if others.is_empty() { "nothing else".to_owned() } else { others.join(", ") }

@@ -29,7 +29,7 @@ impl Cluster {
         let cluster = random_uuid()?;
         for &process in &processes {
             let dir = self.process_dir(process);
-            fs::create_dir_all(&dir).map_err(failed(format!("make {}", dir.display())))?;
+            fs::create_dir_all(&dir).map_err(failed(format!("create {}", dir.display())))?;
             let file = self.config_file(process);
             let text = config(process, &processes, cluster.trim(), &dir);
             fs::write(&file, text).map_err(failed(format!("write {}", file.display())))?;
@@ -109,7 +109,7 @@ impl Cluster {
 
 /// Returns the host of a process: hosts are created in the order of the processes.
 fn host(process: Process, all: &[Process]) -> Host {
-    Host(all.iter().position(|one| *one == process).expect("one of the cluster") as u8)
+    Host(all.iter().position(|one| *one == process).expect("the process belongs to the cluster") as u8)
 }
 
 fn members(all: &[Process]) -> Vec<String> {

@@ -66,13 +66,13 @@ pub enum ClusterError {
         stderr: String,
     },
     /// A process that should be running is not.
-    #[error("{0} does not run")]
+    #[error("{0} is not running")]
     NotRunning(Process),
     /// A killed process did not exit in time.
-    #[error("{0} was killed and is still there")]
+    #[error("{0} was killed but has not exited")]
     Undying(Process),
     /// No leader is known.
-    #[error("no MDM leads")]
+    #[error("there is no MDM leader")]
     NoLeader,
     /// All ports are taken.
     #[error("no free ports in {MOST_PORT_TRIES} tries")]
@@ -129,7 +129,7 @@ impl Cluster {
     /// # Errors
     /// If any step fails; no process is left running.
     pub fn start(shape: Shape) -> Result<Self, ClusterError> {
-        fs::create_dir_all(&shape.dir).map_err(failed(format!("make {}", shape.dir.display())))?;
+        fs::create_dir_all(&shape.dir).map_err(failed(format!("create {}", shape.dir.display())))?;
         let mut cluster =
             Self { shape, port_offset: 0, children: Vec::new(), expected: BTreeSet::new(), keep: false, network: None };
         if cluster.shape.hosts {

@@ -41,7 +41,7 @@ impl Value {
 
     /// The `count`th value of a client, both counted from 1.
     pub fn of(client: u64, count: u64) -> Self {
-        debug_assert!(client > 0 && count < VALUES_OF_A_CLIENT, "else it would be another client's");
+        debug_assert!(client > 0 && count < VALUES_OF_A_CLIENT, "the value would be in another client's range");
         Self(client * VALUES_OF_A_CLIENT + count)
     }
 }

@@ -75,7 +75,7 @@ impl NbdClient {
         stream.set_patience(HANDSHAKE_TIMEOUT)?;
         let greeting: [u8; 18] = take(&mut stream)?;
         if &greeting[..8] != INIT_MAGIC || &greeting[8..16] != OPTION_MAGIC {
-            return Err(NbdError::Protocol("the greeting is not that of fixed newstyle"));
+            return Err(NbdError::Protocol("the greeting is not fixed newstyle"));
         }
         let mut hello = FIXED_NEWSTYLE.to_be_bytes().to_vec();
         hello.extend(OPTION_MAGIC);
@@ -180,7 +180,7 @@ fn take_option_reply(stream: &mut Stream) -> Result<(u32, Vec<u8>), NbdError> {
     }
     let mut data = Vec::new();
     let read = stream.take(length.into()).read_to_end(&mut data)?;
-    if read < length as usize { Err(NbdError::Protocol("a reply cut short")) } else { Ok((word(&header, 12), data)) }
+    if read < length as usize { Err(NbdError::Protocol("truncated reply")) } else { Ok((word(&header, 12), data)) }
 }
 
 fn word(bytes: &[u8], at: usize) -> u32 {

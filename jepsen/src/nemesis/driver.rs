@@ -183,8 +183,8 @@ impl<'a> Nemesis<'a> {
     fn notice_fallen(&mut self) -> bool {
         let fallen = self.cluster.take_fallen();
         for (process, words) in &fallen {
-            self.recorder.fault(format!("{process} ended by itself"));
-            self.trouble.push(format!("{process} ended by itself; its last words:\n{words}"));
+            self.recorder.fault(format!("{process} exited unexpectedly"));
+            self.trouble.push(format!("{process} exited unexpectedly; the end of its log:\n{words}"));
         }
         !fallen.is_empty()
     }

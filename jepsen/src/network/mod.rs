@@ -161,7 +161,7 @@ fn feed(command: &mut Command, input: &str) -> Result<(), NetworkError> {
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(failed)?;
     // Ignore write errors: a command that exits early reports the cause on its stderr.
-    drop(child.stdin.take().expect("it was asked for").write_all(input.as_bytes()));
+    drop(child.stdin.take().expect("stdin is piped").write_all(input.as_bytes()));
     let output = child.wait_with_output().map_err(failed)?;
     if output.status.success() {
         return Ok(());

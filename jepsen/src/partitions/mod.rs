@@ -34,7 +34,7 @@ const SHORT: Duration = Duration::from_secs(6);
 pub const CHECKS: [Check; 9] = [
     Check {
         name: "raft-links",
-        promise: "the leader loses only its Raft links: another leads, no server is lost, and IO goes on",
+        promise: "the leader loses only its Raft links: a new leader is elected, no server goes down, and IO continues",
         run: |scene| raft_links(scene, Fate::Dropped),
     },
     Check {
@@ -42,35 +42,37 @@ pub const CHECKS: [Check; 9] = [
         promise: "a firewall rejects the leader's Raft links: the same",
         run: |scene| raft_links(scene, Fate::Refused),
     },
-    Check { name: "one-way", promise: "one server does not hear another: IO goes on", run: one_way },
+    Check { name: "one-way", promise: "one server receives nothing from another: IO continues", run: one_way },
     Check {
         name: "one-way-machines",
-        promise: "a machine with an MDM and a server does not hear the leader's, which has one, too: IO goes on",
+        promise: "a machine with an MDM and a server receives nothing from the leader's machine, which also has a \
+             server: IO continues",
         run: one_way_machines,
     },
     Check {
         name: "data-rejected",
-        promise: "a firewall rejects the data port between two servers: nobody is taken for dead, and IO goes on",
+        promise: "a firewall rejects the data port between two servers: no server is declared down, and IO continues",
         run: data_rejected,
     },
     Check {
         name: "client-reaches-one",
-        promise: "a client reaches one server of three: IO goes on where that one has a copy, and status names the client",
+        promise: "a client reaches one server of three: IO continues where that server has a replica, and status names \
+             the client",
         run: client_reaches_one,
     },
     Check {
         name: "server-without-mdms",
-        promise: "a server is cut from all MDMs and from nobody else: it is lost, and IO goes on",
+        promise: "a server is partitioned from the MDMs only: it is declared down, and IO continues",
         run: server_without_mdms,
     },
     Check {
         name: "minority",
-        promise: "the leader and a server are cut from all others: the others lead and serve",
+        promise: "the leader and a server are partitioned from the rest: the majority elects a leader and serves IO",
         run: minority,
     },
     Check {
         name: "client-in-minority",
-        promise: "a client is alone with the leader and a server: its IO waits without an error, and then goes on",
+        promise: "a client is partitioned with the leader and a server: its IO stalls without an error, and then resumes",
         run: client_in_minority,
     },
 ];
@@ -85,8 +87,8 @@ impl Check {
 fn raft_links(scene: &mut Scene<'_, '_>, fate: Fate) -> Result<(), ClusterError> {
     let old = scene.leader()?;
     scene.cut(&[old], &Cut { port: Some(port::RAFT), fate, ..Cut::from(Peers::Every(Role::Mdm)) })?;
-    scene.comes("another MDM leads", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
-    scene.stays(LONG, "all servers are alive", |cluster| cluster.lost_servers().is_ok_and(|lost| lost.is_empty()));
+    scene.comes("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    scene.stays(LONG, "all servers are active", |cluster| cluster.lost_servers().is_ok_and(|lost| lost.is_empty()));
     scene.io_goes_on();
     Ok(())
 }
@@ -112,7 +114,7 @@ fn one_way_machines(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
 fn data_rejected(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
     let (one, other) = (scene.server(1), scene.server(2));
     scene.cut(&[one], &Cut { port: Some(port::DATA), fate: Fate::Refused, ..Cut::from(Peers::One(other)) })?;
-    scene.stays(SHORT, "all servers are alive", |cluster| cluster.lost_servers().is_ok_and(|lost| lost.is_empty()));
+    scene.stays(SHORT, "all servers are active", |cluster| cluster.lost_servers().is_ok_and(|lost| lost.is_empty()));
     scene.io_goes_on();
     Ok(())
 }
@@ -132,7 +134,7 @@ fn client_reaches_one(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
 fn server_without_mdms(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
     let server = scene.server(0);
     scene.cut(&[server], &Cut::from(Peers::Every(Role::Mdm)))?;
-    scene.comes("the server is lost", |cluster| cluster.lost_servers().is_ok_and(|lost| lost == [server.to_string()]));
+    scene.comes("the server is down", |cluster| cluster.lost_servers().is_ok_and(|lost| lost == [server.to_string()]));
     scene.lasts(SHORT);
     scene.io_goes_on();
     Ok(())
@@ -142,8 +144,8 @@ fn minority(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
     let old = scene.leader()?;
     let side = Side { mdms: 1 << old.index, servers: 0b010, clients: 0 };
     scene.cut_in_two(side)?;
-    scene.comes("another MDM leads", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
-    scene.comes("the server is lost", |cluster| cluster.lost_servers().is_ok_and(|lost| lost == ["sds2"]));
+    scene.comes("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    scene.comes("the server is down", |cluster| cluster.lost_servers().is_ok_and(|lost| lost == ["sds2"]));
     scene.lasts(SHORT);
     // Two stalls: the leader election, then the new leader's grace period before it declares the server down.
     scene.io_goes_on_after(2);
@@ -153,7 +155,7 @@ fn minority(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
 fn client_in_minority(scene: &mut Scene<'_, '_>) -> Result<(), ClusterError> {
     let old = scene.leader()?;
     scene.cut_in_two(Side { mdms: 1 << old.index, servers: 0b001, clients: 0b1 })?;
-    scene.comes("another MDM leads", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    scene.comes("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
     scene.lasts(LONG);
     scene.no_io_fails();
     Ok(())

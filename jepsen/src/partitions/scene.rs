@@ -122,7 +122,10 @@ impl<'a, 'b> Scene<'a, 'b> {
         let started = Instant::now();
         while !is_so(self.cluster()) {
             if started.elapsed() > COMING || (self.stop)() {
-                return self.outcome.trouble.push(format!("not after {} s: {what}", started.elapsed().as_secs()));
+                return self
+                    .outcome
+                    .trouble
+                    .push(format!("still not true after {} s: {what}", started.elapsed().as_secs()));
             }
             thread::sleep(LOOK_PERIOD);
         }
@@ -139,8 +142,8 @@ impl<'a, 'b> Scene<'a, 'b> {
             if was_so && !is_so(self.cluster()) && !is_so(self.cluster()) {
                 was_so = false;
                 let after = started.elapsed().as_millis();
-                self.recorder.fault(format!("no more after {after} ms: {what}"));
-                self.outcome.trouble.push(format!("no more after {after} ms: {what}"));
+                self.recorder.fault(format!("no longer true after {after} ms: {what}"));
+                self.outcome.trouble.push(format!("no longer true after {after} ms: {what}"));
             }
             thread::sleep(LOOK_PERIOD);
         }
@@ -165,7 +168,7 @@ impl<'a, 'b> Scene<'a, 'b> {
         let limit = self.stall_limit * pauses;
         if longest > limit {
             let (took, limit) = (longest.as_millis(), limit.as_millis());
-            self.outcome.trouble.push(format!("IO stood still for {took} ms; at most {limit} ms are a pause"));
+            self.outcome.trouble.push(format!("IO stalled for {took} ms; the limit is {limit} ms"));
         }
     }
 

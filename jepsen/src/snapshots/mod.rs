@@ -174,7 +174,7 @@ impl Taker {
     fn take_one_by_one(&self, [first, second]: &[String; 2]) -> Result<String, String> {
         self.admin.run(&format!("snapshot create {first}"))?;
         let goal = self.chains[0].issued() + CELLS;
-        persist(|| (self.chains[0].acknowledged() >= goal).then_some(()).ok_or("the chain stands still"))?;
+        persist(|| (self.chains[0].acknowledged() >= goal).then_some(()).ok_or("the write chain is stalled"))?;
         self.admin.run(&format!("snapshot create {second}"))
     }
 

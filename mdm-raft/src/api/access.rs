@@ -108,7 +108,7 @@ impl Caller {
         match self.user() {
             None if self.role() != Some(Role::Admin) => Err(status::status(
                 Reason::NotAllowed,
-                "a process logs nobody in: that takes a user, or the role admin",
+                "a process certificate cannot create logins or API keys; log in as a user, or use the admin role",
             )),
             user => Ok(user),
         }
@@ -141,9 +141,8 @@ impl Api {
         let peer = extensions.get::<Peer>();
         let from = address_word(peer);
         if peer.is_some_and(Peer::is_in_the_open) {
-            let what = "this cluster speaks TLS with other hosts, and this caller does not: a process joins with a token \
-                        (`pflex cluster join-token create`), and the command line takes the authority's certificate from the \
-                        directory in PFLEX_TLS";
+            let what = "this cluster requires TLS from other hosts; join a process with a token from `pflex cluster \
+                 join-token create`, or for the command line set PFLEX_TLS to a directory with the CA certificate";
             return Err(self.refuse(&from, status::status(Reason::NotAllowed, what)));
         }
         let who = match headers.get(AUTHORIZATION) {
@@ -178,8 +177,8 @@ impl Api {
                 Err(status::status(Reason::Precondition, what))
             }
             (_, None) => {
-                let what = "this cluster takes requests only of callers that it knows: log in with `pflex login`, set \
-                            PFLEX_TOKEN to a key, or call on a member's host as the user who runs it";
+                let what = "authentication required: log in with `pflex login`, set PFLEX_TOKEN to an API key, or run \
+                     the command on an MDM's host as the user who runs that MDM";
                 let what = match peer.and_then(Peer::member) {
                     Some(member) => format!("the certificate is revoked: {}", removed(member)),
                     None => what.to_owned(),
@@ -188,16 +187,18 @@ impl Api {
             }
             (need, Some(role)) => {
                 let needed = match need {
-                    Need::Role(needed) => format!("the role {}", needed.word()),
-                    Need::Component | Need::Nothing => "to be a process of the cluster".to_owned(),
-                    Need::Server => "to be an sds of the cluster".to_owned(),
-                    Need::Client => "to be an sdc of the cluster".to_owned(),
+                    Need::Role(needed) => format!("the {} role", needed.word()),
+                    Need::Component | Need::Nothing => "a cluster process".to_owned(),
+                    Need::Server => "a server (SDS) of the cluster".to_owned(),
+                    Need::Client => "a client (SDC) of the cluster".to_owned(),
                 };
                 let method = path.rsplit("pflex.v1.").next().unwrap_or_default().replace('/', ".");
                 let who = caller.name(String::new());
                 let what = match &caller.who {
-                    Who::Process { name, .. } => format!("{method} takes {needed}; the certificate is of {name}"),
-                    _ => format!("{method} takes {needed}; {who} has the role {}", role.word()),
+                    Who::Process { name, .. } => {
+                        format!("{method} requires {needed}; the certificate belongs to {name}")
+                    }
+                    _ => format!("{method} requires {needed}; {who} has the {} role", role.word()),
                 };
                 Err(self.refuse(&who, status::status(Reason::NotAllowed, what)))
             }
@@ -259,7 +260,7 @@ impl Api {
         let caller = Caller::of_request();
         match self.look(|state| state.session_user(id.client_id.into())) {
             Some(user) if user != caller.user() => {
-                let what = format!("session {} was opened by somebody else", id.client_id);
+                let what = format!("session {} belongs to another user", id.client_id);
                 Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
             }
             Some(_) | None => Ok(()),
@@ -279,8 +280,8 @@ fn address_word(peer: Option<&Peer>) -> String {
 
 pub(super) const fn flaw_words(flaw: BearerFlaw) -> &'static str {
     match flaw {
-        BearerFlaw::Unknown => "the cluster does not know this token, or no longer: log in again",
-        BearerFlaw::Expired => "the time of this token is over: log in again",
-        BearerFlaw::Disabled => "the user of this token was disabled",
+        BearerFlaw::Unknown => "this token is unknown or was revoked; log in again",
+        BearerFlaw::Expired => "this token has expired; log in again",
+        BearerFlaw::Disabled => "the token's user is disabled",
     }
 }

@@ -33,11 +33,14 @@ impl Api {
         tokio::task::spawn_blocking(move || {
             let to = Sending { sender: sender.clone(), part: Vec::with_capacity(PART_BYTES) };
             match group.back_up(to, wall_ms()) {
-                Ok(rows) => tracing::info!(rows, "a backup was made"),
+                Ok(rows) => tracing::info!(rows, "metadata backup completed"),
                 // The send fails only if the client has disconnected.
                 Err(error) => {
-                    tracing::warn!("a backup failed: {error}");
-                    drop(sender.blocking_send(Err(status::status(Reason::Internal, format!("backup: {error}")))));
+                    tracing::warn!("metadata backup failed: {error}");
+                    drop(sender.blocking_send(Err(status::status(
+                        Reason::Internal,
+                        format!("metadata backup failed: {error}"),
+                    ))));
                 }
             }
         });
@@ -48,11 +51,11 @@ impl Api {
     pub(super) async fn build_snapshot(&self) -> Result<SnapshotReply, Status> {
         self.leading()?;
         if let Some(why) = self.group().disk_space().await.and_then(|space| space.snapshot_refusal()) {
-            let what = format!("mdm {} cannot build a snapshot: {why}", self.group().identity().node);
+            let what = format!("MDM {} cannot build a Raft snapshot: {why}", self.group().identity().node);
             return Err(status::status(Reason::Precondition, what));
         }
         let (last_index, bytes) = self.group().snapshot_now().await.ok_or_else(|| {
-            status::status(Reason::UnknownOutcome, "the snapshot is not on disk yet; it may be later")
+            status::status(Reason::UnknownOutcome, "the Raft snapshot did not finish in time; it may still complete")
         })?;
         Ok(SnapshotReply { last_index, bytes })
     }
@@ -78,7 +81,7 @@ impl Write for Sending {
             return Ok(());
         }
         let data = std::mem::replace(&mut self.part, Vec::with_capacity(PART_BYTES));
-        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the client is gone");
+        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected");
         self.sender.blocking_send(Ok(BackupPart { data })).map_err(gone)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use pflex_common::display::format_duration;
 use pflex_proto::{
     ids::MdmId,
     pb::{
@@ -53,7 +54,7 @@ impl Cluster for Api {
         for member in answer.members.iter().filter(|member| member.state != UP) {
             answer.reasons.push(warning(
                 format!("mdm {}", member.id),
-                format!("it cannot be reached; {} members are left", count_up(&answer.members)),
+                format!("down (unreachable); reachable MDMs: {}", count_up(&answer.members)),
             ));
         }
         if let [old, .., new] = group.voters.as_slice() {
@@ -66,22 +67,29 @@ impl Cluster for Api {
             Standing::Member => {
                 // Without a quorum this MDM knows only the last leader, not whether there is one now.
                 answer.leader = 0;
-                let why =
-                    format!("it has known of no working majority for {} s; all it shows may be old", silence.as_secs());
+                let why = format!(
+                    "no contact with a quorum for {}; its view of the cluster may be outdated",
+                    format_duration(silence)
+                );
                 answer.reasons.push(critical(me, why));
             }
             Standing::Waiting => {
-                let why = "it waits to be added: `pflex cluster add-node` or `replace-node`, sent to the other MDMs";
+                let why = "waiting to be added to the cluster; run `pflex cluster add-node` or `pflex cluster \
+                     replace-node` against the other MDMs";
                 answer.reasons.push(critical(me, why.to_owned()));
             }
             Standing::Removed => {
                 answer.leader = 0;
-                let why = "it was removed from the cluster and can be stopped; all it shows is old";
+                let why = "removed from the cluster and can be stopped; its view of the cluster is outdated";
                 answer.reasons.push(critical(me, why.to_owned()));
             }
         }
         if answer.leader == 0 {
-            answer.reasons.push(critical("mdm".to_owned(), "there is no leader: nothing can be decided".to_owned()));
+            answer.reasons.push(critical(
+                "mdm".to_owned(),
+                "no leader is elected, so the cluster accepts no changes; check that a majority of MDMs is running"
+                    .to_owned(),
+            ));
         }
         answer.reasons.extend(self.missing_history().map(|why| critical("cluster".to_owned(), why)));
         self.add_stalls(&mut answer.reasons);
@@ -96,19 +104,20 @@ impl Cluster for Api {
         self.leading()?;
         let group = self.group().status();
         let to = match request.into_inner().to {
-            0 => most_advanced(&group)
-                .ok_or_else(|| status::status(Reason::Precondition, "there is no other member that could lead"))?,
+            0 => most_advanced(&group).ok_or_else(|| {
+                status::status(Reason::Precondition, "cannot transfer leadership: there is no other voting MDM")
+            })?,
             id if group.voters.iter().any(|voters| voters.contains(&MdmId(id))) => MdmId(id),
             id if group.members.contains_key(&MdmId(id)) => {
-                let what = format!("mdm {id}: it is still being added and cannot lead yet");
+                let what = format!("cannot transfer leadership to MDM {id}: it is still being added");
                 return Err(status::status(Reason::Precondition, what));
             }
-            id => return Err(status::status(Reason::NotFound, format!("mdm {id}: it is not a member"))),
+            id => return Err(status::status(Reason::NotFound, format!("MDM {id} is not a member of this cluster"))),
         };
         // After starting a transfer to an unreachable member, the leader would accept no writes until the next
         // election.
         if !membership::listening(group.members.iter().filter(|(id, _)| **id == to), group.id).await[&to] {
-            let what = format!("mdm {to}: it cannot be reached; `cluster status` shows who can");
+            let what = format!("cannot transfer leadership to MDM {to}: it is unreachable; see `pflex cluster status`");
             return Err(status::status(Reason::Precondition, what));
         }
         let mut leader = self.group().leader();
@@ -117,8 +126,11 @@ impl Cluster for Api {
         match tokio::time::timeout(HAND_OVER, taken).await {
             Ok(Ok(view)) => Ok(Response::new(TransferLeaderReply { leader: to.get(), term: view.term })),
             Ok(Err(_)) | Err(_) => {
-                let what =
-                    format!("mdm {to} did not take over within {} s; the leader may have changed", HAND_OVER.as_secs());
+                let what = format!(
+                    "leadership transfer to MDM {to} did not finish within {} s; check the leader with `pflex \
+                         cluster status`",
+                    HAND_OVER.as_secs()
+                );
                 Err(status::status(Reason::UnknownOutcome, what))
             }
         }
@@ -190,8 +202,8 @@ impl Api {
         for (id, silence) in self.group().silence_of_others() {
             let why = match silence {
                 Some(silence) if silence < MAX_SILENCE => continue,
-                Some(silence) => format!("it has not answered the leader for {} s", silence.as_secs()),
-                None => "it has never answered the present leader".to_owned(),
+                Some(silence) => format!("has not responded to the leader for {}", format_duration(silence)),
+                None => "has never responded to the current leader".to_owned(),
             };
             answer.reasons.push(warning(format!("mdm {id}"), why));
         }
@@ -235,7 +247,8 @@ pub(super) fn membership_error(error: MembershipError) -> Status {
 fn between(old: &BTreeSet<MdmId>, new: &BTreeSet<MdmId>) -> String {
     let list = |voters: &BTreeSet<MdmId>| voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     format!(
-        "a change of its members is half done: a majority of {} and one of {} are both needed until the leader has finished it",
+        "a membership change is in progress: until the leader finishes it, a quorum needs both a majority of \
+             MDMs {} and a majority of MDMs {}",
         list(old),
         list(new)
     )
@@ -320,24 +333,31 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
     for sds in state.all_sds() {
         let object = format!("sds {}", sds.name);
         match (&sds.registration, sds.alive) {
-            (None, _) => answer.reasons.push(notice(object, "it was created and never started".to_owned())),
+            (None, _) => {
+                answer.reasons.push(notice(object, "never seen: it was added but has not been started".to_owned()))
+            }
             (Some(_), false) if sds.awaited => {
                 let why = if state.has_returned(sds.id) {
-                    "it is back, and waits for the other servers of its pool"
+                    "registered again, and waiting for the other servers of its pool"
                 } else {
-                    "it has not registered since the restore"
+                    "has not registered since the restore"
                 };
                 answer.reasons.push(warning(object, why.to_owned()));
             }
             (Some(_), false) => {
                 let component =
                     crate::state::model::Component { kind: crate::state::model::Kind::Sds, id: sds.id.get() };
-                let why = state.health_of(component).map_or_else(|| "it is lost".to_owned(), |h| h.why.clone());
+                let why = state
+                    .health_of(component)
+                    .map_or_else(|| "down".to_owned(), |health| format!("down ({})", health.why));
                 let kept_out = state.sds_kept_out(sds.id, heard.now).map(|until| {
                     let times = state.oscillation_of(component, heard.now)[1];
-                    let wait = until.get().saturating_sub(heard.now.get()).div_ceil(1_000);
+                    let wait = format_duration(Duration::from_secs(
+                        until.get().saturating_sub(heard.now.get()).div_ceil(1_000),
+                    ));
                     format!(
-                        "; it flaps: lost {times} times within an hour, and is taken back in {wait} s at the earliest"
+                        "; flapping (down {times} times within an hour), so it is readmitted in {wait} at the \
+                             earliest"
                     )
                 });
                 let why = format!("{why}{}", kept_out.unwrap_or_default());
@@ -351,9 +371,9 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
                 for device in state.devices_of(sds.id).filter(|device| !device.alive) {
                     let object = format!("device {} of sds {}", device.id, sds.name);
                     let refused = device.refused.as_ref().map_or_else(String::new, |refused| {
-                        format!(": its server refuses it: {}{}", refused.why, state.refusal_outlook(device))
+                        format!(": its server cannot open it: {}{}", refused.why, state.refusal_outlook(device))
                     });
-                    answer.reasons.push(warning(object, format!("{} is out of service{refused}", device.path)));
+                    answer.reasons.push(warning(object, format!("{} is down{refused}", device.path)));
                 }
                 for (device, why) in state.devices_of(sds.id).filter_map(|device| Some((device, device.slow.as_ref()?)))
                 {
@@ -364,7 +384,7 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
         }
     }
     for (sdc, volumes, why) in state.silent_users() {
-        answer.reasons.push(warning(format!("sdc {}", sdc.name), format!("{why}; it has {volumes}")));
+        answer.reasons.push(warning(format!("sdc {}", sdc.name), format!("{why}; it has {volumes} mapped")));
     }
     for (component, ahead) in state.clocks_off() {
         let Some(object) = state.component_label(component) else { continue };
@@ -377,7 +397,8 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
         let Some(device) = state.device(id).filter(|_| scrub.found.unreadable_chunks > 0) else { continue };
         let sds = state.sds(device.sds).map_or_else(String::new, |sds| sds.name.clone());
         let why = format!(
-            "{} chunks of groups that it leads have data that no copy can read (`pflex why device {id}`, `pflex event list`)",
+            "{} chunks of PGs for which it is primary are unreadable on every replica; see `pflex why device \
+                 {id}` and `pflex event list`",
             scrub.found.unreadable_chunks
         );
         answer.reasons.push(critical(format!("device {id} of sds {sds}"), why));
@@ -414,24 +435,34 @@ fn totals(state: &State, facts: &DeviceFacts, heard: &convert::Heard<'_>) -> Clu
         answer.pgs_unassigned += usage.unassigned;
         for (index, freeze) in &pool.frozen {
             let what = format!(
-                "its copy on device {} is being promoted by force; pool {} gets no tokens meanwhile (`pflex pg unfreeze`)",
+                "frozen for forced promotion of the replica on device {}; pool {} gets no IO tokens meanwhile; \
+                     cancel with `pflex pg unfreeze`",
                 freeze.device, pool.name
             );
             answer.reasons.push(critical(format!("pg {}.{index}", pool.id), what));
         }
         if usage.unavailable > 0 {
-            let why = format!("{} of {} placement groups have no live in-sync copy", usage.unavailable, pool.pg_count);
+            let why = format!(
+                "{} of {} placement groups are unavailable (no in-sync replica is in service)",
+                usage.unavailable, pool.pg_count
+            );
             answer.reasons.push(critical(object.clone(), why));
         }
         if usage.degraded > 0 {
-            let why = format!("{} of {} placement groups serve with fewer copies", usage.degraded, pool.pg_count);
+            let why = format!(
+                "{} of {} placement groups are degraded (serving with fewer replicas)",
+                usage.degraded, pool.pg_count
+            );
             answer.reasons.push(warning(object.clone(), why));
         }
         if let Some(no_place) = pool.no_place {
             answer.reasons.push(warning(object.clone(), no_place.words().to_owned()));
         }
         if usage.unassigned > 0 {
-            let why = format!("its {} copies need as many SDSs (or fault sets) with a device in service", pool.copies);
+            let why = format!(
+                "placement groups are unassigned: {0} copies need devices in service on {0} servers (or fault sets)",
+                pool.copies
+            );
             answer.reasons.push(warning(object, why));
         }
     }
@@ -453,17 +484,17 @@ fn recovery(state: &State, answer: &mut ClusterStatus) {
     if !answer.recovering {
         return;
     }
-    let closed = "no group is served until `pflex cluster end-recovery`";
+    let closed = "no IO is served until you run `pflex cluster end-recovery`";
     let has_backup = state.catalog_recovery().is_none_or(|recovery| !recovery.without_backup);
     let restored = if has_backup { "restored from a backup" } else { "rebuilt from its servers" };
     let why = if state.awaits_first_catalog() {
         format!("{restored}; no server has sent its catalog yet, so start the servers")
     } else if awaited.is_empty() {
-        format!("{restored}; every SDS and device has reported what it knew; {closed}")
+        format!("{restored}; all servers and devices have reported their state; {closed}")
     } else {
         let all = state.all_sds().len();
         let reported = all - awaited.len();
-        format!("{restored}; {reported} of {all} SDSs have reported what they knew; {closed}")
+        format!("{restored}; {reported} of {all} servers have reported their state; {closed}")
     };
     answer.reasons.push(critical("cluster".to_owned(), why));
     for sds in &awaited {
@@ -473,8 +504,8 @@ fn recovery(state: &State, answer: &mut ClusterStatus) {
     let missing: Vec<String> = state.unknown_devices().iter().take(NAMED).map(ToString::to_string).collect();
     if !missing.is_empty() {
         let why = format!(
-            "devices {} came after the backup and hold copies; add their servers again with `pflex sds add` and start them \
-             before the recovery ends",
+            "devices {} hold replicas but were added after the backup; add their servers again with `pflex sds \
+                 add` and start them before ending the recovery",
             missing.join(", ")
         );
         answer.reasons.push(warning("cluster".to_owned(), why));
@@ -484,7 +515,8 @@ fn recovery(state: &State, answer: &mut ClusterStatus) {
     if !unknown.is_empty() {
         let named = unknown.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
         let why = format!(
-            "{} placement groups are on devices and not in the backup or any catalog so far: {named}; their chunks stay",
+            "{} placement groups on devices are not in the backup or any catalog so far: {named}; their chunks \
+                 are kept",
             unknown.len()
         );
         answer.reasons.push(warning("cluster".to_owned(), why));

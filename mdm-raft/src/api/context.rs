@@ -234,7 +234,9 @@ impl Api {
         match outcome.result {
             Some(Answer::Error(refusal)) => Err(error::from_refusal(&refusal)),
             Some(answer) => Ok((revision, answer)),
-            None => Err(status::status(Reason::Internal, "the command has an outcome without a result")),
+            None => {
+                Err(status::status(Reason::Internal, "internal error: the command was applied but returned no result"))
+            }
         }
     }
 
@@ -250,7 +252,8 @@ impl Api {
             Some(_) | None if dry_run::is_active() => self.propose(None, body).await,
             Some(_) | None => Err(status::status(
                 Reason::Invalid,
-                "the request names no session; open one with Sessions.OpenClient and number the request in it",
+                "the request has no session; open one with Sessions.OpenClient and send its id and a sequence \
+                     number",
             )),
         }
     }
@@ -326,8 +329,10 @@ impl Api {
         if ours == 0 || theirs <= ours {
             return Ok(());
         }
-        let what =
-            format!("this MDM is of generation {ours} of the cluster, the caller has followed {theirs}: stop this MDM");
+        let what = format!(
+            "this MDM predates a restore: it has cluster generation {ours} and the caller has seen {theirs}; \
+                 stop this MDM"
+        );
         Err(status::status(Reason::OlderGeneration, what))
     }
 
@@ -357,7 +362,8 @@ impl Interceptor for Guard {
         match request.metadata().get(status::CLUSTER_ID) {
             Some(theirs) if theirs.as_bytes() != self.cluster.as_bytes() => {
                 let theirs = String::from_utf8_lossy(theirs.as_bytes()).chars().take(40).collect::<String>();
-                let what = format!("this is cluster {}, the caller belongs to {theirs}", self.cluster);
+                let what =
+                    format!("wrong cluster: this is cluster {}, but the caller belongs to {theirs}", self.cluster);
                 Err(status::status(Reason::WrongCluster, what))
             }
             Some(_) | None => {

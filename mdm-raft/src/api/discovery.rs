@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use pflex_common::net::Peer;
+use pflex_common::{display::format_duration, net::Peer};
 use pflex_proto::{
     pb::{
         ComponentKind, KnownDevice, RegisterReply, RegisterRequest, TopologyReply, TopologyRequest,
@@ -26,7 +26,7 @@ impl Discovery for Api {
         let request = request.into_inner();
         let ours = self.cluster();
         if !request.cluster_id.is_empty() && request.cluster_id != ours.as_bytes() {
-            let what = format!("{}: its store belongs to another cluster than this one, {ours}", request.name);
+            let what = format!("{}: its store belongs to another cluster; this is cluster {ours}", request.name);
             return Err(status::status(Reason::WrongCluster, what));
         }
         self.is_not_older(request.cluster_generation)?;
@@ -45,7 +45,7 @@ impl Discovery for Api {
         }
         if request.kind() == ComponentKind::Mdm && !self.is_member_name(&request.name) {
             let what =
-                format!("{}: it is not a member of this cluster; add it with `pflex cluster add-node`", request.name);
+                format!("{} is not a member of this cluster; add it with `pflex cluster add-node`", request.name);
             return Err(status::status(Reason::Precondition, what));
         }
         let follows_layers = request.follows_layers && self.everyone_knows_layers().await;
@@ -131,16 +131,17 @@ impl Api {
         let same_place = request.addresses.as_ref().is_some_and(|own| own.control == address);
         let what = match self.liveness().lives(&settings, sds, process) {
             Lives::Yes(quiet) => format!(
-                "it runs at {address} and was heard {} ms ago, so this is another server under its name, or a copy of it; give \
-                 this one a name and devices of its own, or stop the other one first if this one replaces it",
-                quiet.as_millis()
+                "is already active at {address} (last heartbeat {} ago), so this one is a clone or has a \
+                     duplicate name; give it its own name and devices, or stop the other server first to replace \
+                     it",
+                format_duration(quiet)
             ),
-            Lives::NotKnownYet if alive && !same_place => format!(
-                "it ran at {address}, and this leader does not know yet whether it still does; it will within seconds"
-            ),
+            Lives::NotKnownYet if alive && !same_place => {
+                format!("may still be active at {address}; the new MDM leader will know within seconds, so retry")
+            }
             Lives::NotKnownYet | Lives::No => return Ok(()),
         };
-        Err(status::status(Reason::Precondition, format!("sds {name}: {what}")))
+        Err(status::status(Reason::Precondition, format!("server {name} {what}")))
     }
 
     /// Returns the id and cluster of an SDS or SDC without changing the state. The SDS has not opened its devices yet;
@@ -186,7 +187,7 @@ impl Api {
             ComponentKind::Mdm | ComponentKind::Mgmt | ComponentKind::Unspecified => {
                 return Err(status::status(
                     Reason::Invalid,
-                    format!("{name}: only SDSs and SDCs introduce themselves"),
+                    format!("{name}: only servers (SDS) and clients (SDC) can send an introduction"),
                 ));
             }
         };

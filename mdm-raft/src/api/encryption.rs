@@ -1,4 +1,4 @@
-//! The RPCs of the online TLS migration; [`switch`](super::switch) makes the decisions.
+//! The RPCs of the online TLS migration; `migration_state` makes the decisions.
 //!
 //! Certificates are issued here without a join token. That is safe because it happens only in an open cluster, where
 //! every caller is an administrator and could create a token.
@@ -58,7 +58,7 @@ impl Api {
         let mut switch = self.switch();
         let switch = switch.in_term(term);
         let consoles = switch.consoles(now).cloned().map(|console| {
-            let Process::Console(name) = &console else { unreachable!("they are consoles") };
+            let Process::Console(name) = &console else { unreachable!("only consoles are listed") };
             (name.clone(), console)
         });
         all.extend(consoles.collect::<Vec<_>>());
@@ -104,7 +104,7 @@ impl Api {
         let certificates = match told {
             // Issued only to a process without a certificate, and therefore only while a migration is requested.
             Some(_) if is_open && own.is_none() && !request.public_key.is_empty() => {
-                let invalid = || status::status(Reason::Invalid, "the public key is no point of P-256");
+                let invalid = || status::status(Reason::Invalid, "the public key is not a valid P-256 key");
                 let key = PublicKey::of(&request.public_key).ok_or_else(invalid)?;
                 Some(match process {
                     Process::Member(part, id) => {

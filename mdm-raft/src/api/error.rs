@@ -59,7 +59,7 @@ fn not_leader(leader: Option<LeaderInfo>, term: u64) -> Status {
 
 /// Returns the error for reaching the limit of concurrent reads.
 pub(super) fn busy_reading() -> Status {
-    status::overloaded("as many reads as this member takes are under way; retry later", BUSY_RETRY_MS)
+    status::overloaded("this MDM is overloaded (too many reads in flight); retry later", BUSY_RETRY_MS)
 }
 
 /// Returns the error for a request that arrives before the cluster's first command.
@@ -71,11 +71,11 @@ pub(super) fn not_bootstrapped() -> Status {
 pub(super) fn not_found(kind: &str, name: &str) -> Status {
     status::status(
         Reason::NotFound,
-        format!("{kind} {name}: there is no {kind} of this name; `pflex {kind} list` shows those there are"),
+        format!("{kind} {name}: there is no {kind} with this name; see `pflex {kind} list`"),
     )
 }
 
 /// Returns the error for a result whose type does not match the command, which is a bug.
 pub(super) fn odd_answer() -> Status {
-    status::status(Reason::Internal, "the command was answered with another command's result")
+    status::status(Reason::Internal, "internal error: the command returned a result of the wrong type")
 }

@@ -36,7 +36,7 @@ pub(super) fn in_time() -> Result<(), Status> {
     // The task-local is unset for the leader's own proposals.
     match DEADLINE.try_with(|deadline| *deadline).ok().flatten() {
         Some(deadline) if Instant::now() >= deadline => {
-            let what = "the caller's deadline had passed when its request was read; nothing was changed";
+            let what = "the request's deadline expired before it was processed; nothing was changed";
             Err(status::status(Reason::DeadlinePassed, what))
         }
         Some(_) | None => Ok(()),
@@ -91,7 +91,7 @@ where
                 }),
                 Err(_) => {
                     let what =
-                        format!("no answer within {} s; the request may have been carried out", LONGEST.as_secs());
+                        format!("the request timed out after {} s; it may still have taken effect", LONGEST.as_secs());
                     Ok(status::status(Reason::UnknownOutcome, what).into_http())
                 }
             }
@@ -111,7 +111,7 @@ fn said_precisely(answer: http::Response<Body>) -> http::Response<Body> {
     if !unreadable || status::reason(&status).is_some() {
         return answer;
     }
-    let what = format!("the request was not read: {}; nothing was changed", status.message());
+    let what = format!("cannot decode the request: {}; nothing was changed", status.message());
     status::status(Reason::Invalid, what).into_http()
 }
 

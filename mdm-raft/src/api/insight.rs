@@ -35,7 +35,7 @@ impl Insight for Api {
             "critical" => Severity::Critical,
             other => {
                 let shown: String = other.chars().take(40).collect();
-                let what = format!("{shown:?} is no severity: info, warning or critical");
+                let what = format!("severity must be info, warning or critical, got {shown:?}");
                 return Err(status::status(Reason::Invalid, what));
             }
         };
@@ -63,7 +63,7 @@ impl Insight for Api {
     async fn why(&self, request: Request<WhyRequest>) -> Result<Response<WhyReply>, Status> {
         let request = request.into_inner();
         if request.object.len() > MAX_WORDS {
-            return Err(status::status(Reason::Invalid, format!("an object is named in at most {MAX_WORDS} bytes")));
+            return Err(status::status(Reason::Invalid, format!("an object name must be at most {MAX_WORDS} bytes")));
         }
         let now = self.log_time();
         let (_, mut explanations) = self
@@ -85,9 +85,7 @@ impl Insight for Api {
             let shown: String = request.object.chars().filter(|c| !c.is_control()).take(MAX_WORDS).collect();
             return Err(status::status(
                 Reason::NotFound,
-                format!(
-                    "{shown}: nothing has this name; say for example `volume db`, `sds sds1`, `device 3`, `pg 1.17`"
-                ),
+                format!("{shown}: no such object; examples are `volume db`, `sds sds1`, `device 3`, `pg 1.17`"),
             ));
         }
         explanations.iter_mut().for_each(|explanation| self.explain_stalls(explanation));
@@ -110,7 +108,7 @@ impl Insight for Api {
     ) -> Result<Response<SettingsReply>, Status> {
         let request = request.into_inner();
         if request.changes.is_empty() || request.changes.len() > Setting::ALL.len() {
-            let what = format!("a change names 1 to {} settings", Setting::ALL.len());
+            let what = format!("a request must change 1 to {} settings", Setting::ALL.len());
             return Err(status::status(Reason::Invalid, what));
         }
         let entries = request.changes.into_iter().map(|change| proto::Setting {

@@ -106,8 +106,10 @@ impl Joining for Api {
         let from = Caller::of_request().from;
         let refused = |what: String| self.refuse(&from, status::status(Reason::NotAllowed, what));
         let invalid = |what: &str| status::status(Reason::Invalid, what);
-        let part = part(request.kind()).ok_or_else(|| invalid("only an mdm, an sds, an sdc or an mgmt can join"))?;
-        let key = PublicKey::of(&request.public_key).ok_or_else(|| invalid("the public key is no point of P-256"))?;
+        let part = part(request.kind())
+            .ok_or_else(|| invalid("the role of a joining process must be mdm, sds, sdc or mgmt"))?;
+        let key =
+            PublicKey::of(&request.public_key).ok_or_else(|| invalid("the public key is not a valid P-256 key"))?;
         let secret: Bearer =
             request.token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
         let token = (JoinTokenId(secret.id()), TokenHash(secret.hash()));
@@ -117,8 +119,12 @@ impl Joining for Api {
             let expiry = state.join_token_wall_expiry(state.lets_join(joiner, now)?, secret.lifetime_ms());
             if is_past(expiry) { Err(JoinFlaw::Expired) } else { Ok(()) }
         };
-        self.look(check).map_err(|flaw| {
-            refused(format!("{flaw}; make another with `pflex cluster join-token create --role {part}`"))
+        self.look(check).map_err(|flaw| match flaw {
+            // These messages already include the remedy.
+            JoinFlaw::Unknown | JoinFlaw::Expired => refused(flaw.to_string()),
+            JoinFlaw::Used { .. } | JoinFlaw::OtherPart { .. } => {
+                refused(format!("{flaw}; create a new one with `pflex cluster join-token create --role {part}`"))
+            }
         })?;
         // Load the CA first: nothing may fail once the token is consumed.
         let signer = self.signer()?;
@@ -147,8 +153,12 @@ impl Joining for Api {
         let member = Member { cluster: self.cluster(), part, id: joined.id };
         let (name, waits_for_approval) =
             self.look(|state| (state.part_name(part, joined.id), state.awaits_approval(&member)));
-        let gone =
-            || status::status(Reason::NotFound, format!("{part} #{}: it was removed since it joined", joined.id));
+        let gone = || {
+            status::status(
+                Reason::NotFound,
+                format!("{part} #{} was removed from the cluster after it joined", joined.id),
+            )
+        };
         Ok(Response::new(pb::JoinReply {
             certificates: Some(self.certificates(&signer, &key, member, request.hosts, address)?),
             cluster_id: self.cluster().as_bytes().to_vec(),
@@ -164,15 +174,18 @@ impl Joining for Api {
         let member = request.extensions().get::<Peer>().and_then(Peer::member).copied();
         self.leading_and_caught_up()?;
         let unnamed = || {
-            let what = "only who shows a certificate of the cluster's own authority gets a new one for it";
+            let what = "certificate renewal requires a certificate issued by the cluster CA";
             self.refuse(&Caller::of_request().from, status::status(Reason::NotAllowed, what))
         };
         let member = member.ok_or_else(unnamed)?;
         if self.look(|state| state.part_name(member.part, member.id)).is_none() {
-            let what = format!("{} #{}: it was removed, and gets no other certificate", member.part, member.id);
+            let what = format!(
+                "cannot renew the certificate of {} #{}: it was removed from the cluster",
+                member.part, member.id
+            );
             return Err(self.refuse(&Caller::of_request().from, status::status(Reason::NotAllowed, what)));
         }
-        let invalid = || status::status(Reason::Invalid, "the public key is no point of P-256");
+        let invalid = || status::status(Reason::Invalid, "the public key is not a valid P-256 key");
         let request = request.into_inner();
         let key = PublicKey::of(&request.public_key).ok_or_else(invalid)?;
         self.certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
@@ -286,7 +299,7 @@ impl Api {
         if is_itself {
             return Ok(());
         }
-        let what = format!("{own} wants to register as {name}, and its certificate is not for that");
+        let what = format!("{own} cannot register as {name}: its certificate does not allow that");
         Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
     }
 
@@ -295,7 +308,7 @@ impl Api {
         let caller = Caller::of_request();
         match &caller.who {
             Who::Process { member, name, .. } if (member.part, member.id) != (part, u64::from(id)) => {
-                let what = format!("{name} speaks for {part} #{id}, and its certificate is not for that");
+                let what = format!("{name} cannot act for {part} #{id}: its certificate does not allow that");
                 Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
             }
             _ => Ok(()),
@@ -309,7 +322,7 @@ impl Api {
             Who::Process { member, name, .. }
                 if member.id != id && !self.group().status().members.contains_key(&MdmId(member.id)) =>
             {
-                let what = format!("{name} is no member, and adds nobody but itself");
+                let what = format!("{name} is not a member of the cluster and may add only itself");
                 Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
             }
             _ => Ok(()),
@@ -324,7 +337,8 @@ impl Api {
             Some((newest.clone(), key.key.clone(), older.collect::<String>()))
         };
         let Some((newest, key, older)) = self.look(signs) else {
-            let what = "the cluster has no authority that signs: a backup has no keys; `pflex cluster authority rotate` makes one";
+            let what = "the cluster has no CA key to sign certificates with (backups do not include it); create a CA \
+                 with `pflex cluster authority rotate`";
             return Err(status::status(Reason::Precondition, what));
         };
         let certificates = [newest.certificate.as_str(), newest.between.as_str(), older.as_str()];
@@ -377,8 +391,10 @@ impl Api {
 fn servers_know_consoles(state: &State) -> Result<(), Status> {
     let older = state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|known| !known.follows_layers));
     older.map_or(Ok(()), |sds| {
-        let what =
-            format!("sds {} runs a build that does not know certificates of consoles; upgrade it first", sds.name);
+        let what = format!(
+            "server {} runs an older release that does not support console certificates; upgrade it first",
+            sds.name
+        );
         Err(status::status(Reason::Precondition, what))
     })
 }
@@ -398,7 +414,7 @@ fn now() -> OffsetDateTime {
 
 /// Converts a signing error. The message contains no key material.
 fn failed(error: &rcgen::Error) -> Status {
-    status::status(Reason::Internal, format!("the authority cannot sign: {error}"))
+    status::status(Reason::Internal, format!("the cluster CA cannot sign the certificate: {error}"))
 }
 
 pub(super) const fn part(kind: ComponentKind) -> Option<Part> {

@@ -81,14 +81,15 @@ impl LivenessService for Api {
             }
         }
         let component = self.look(|state| reporter(state, &report)).ok_or_else(|| {
-            let what = format!("{}: it is not registered here; register first", report.name);
+            let what = format!("{} is not registered; register first", report.name);
             status::status(Reason::NotFound, what)
         })?;
         // Reports from a replaced process must not make its successor look alive.
-        let process = ProcessId::from_slice(&report.process_id)
-            .map_err(|why| status::status(Reason::Invalid, format!("{}: its process id: {why}", report.name)))?;
+        let process = ProcessId::from_slice(&report.process_id).map_err(|why| {
+            status::status(Reason::Invalid, format!("{} sent an invalid process id: {why}", report.name))
+        })?;
         if self.look(|state| state.process_of(component)).is_some_and(|registered| registered != process) {
-            let what = format!("{}: another process of it has registered since", report.name);
+            let what = format!("{}: a newer process has registered under this name", report.name);
             return Err(status::status(Reason::StaleEpoch, what));
         }
         if report.follows_layers {
@@ -127,8 +128,9 @@ impl LivenessService for Api {
         self.leading()?;
         let LeaveRequest { sds_id, process_id } = request.into_inner();
         self.speaks_for_itself(Part::Sds, sds_id)?;
-        let process = ProcessId::from_slice(&process_id)
-            .map_err(|why| status::status(Reason::Invalid, format!("sds {sds_id}: its process id: {why}")))?;
+        let process = ProcessId::from_slice(&process_id).map_err(|why| {
+            status::status(Reason::Invalid, format!("server #{sds_id} sent an invalid process id: {why}"))
+        })?;
         // Before proposing: otherwise a heartbeat that arrives after the command would mark the server up again.
         self.liveness().left(SdsId(sds_id), process);
         let why = STOPPED.to_owned();
@@ -196,18 +198,19 @@ async fn follow(
             )
         });
         if void {
-            let what = format!("sds {}: the cluster was restored from a backup; register again", heard.sds);
+            let what = format!("server #{}: the cluster was restored from a backup; register again", heard.sds);
             return Err(status::status(Reason::Precondition, what));
         }
         if !registered {
-            let what = format!("sds {}: this process is not the one that registered last; register first", heard.sds);
+            let what =
+                format!("server #{}: this process is not the most recently registered one; register first", heard.sds);
             return Err(status::status(Reason::StaleEpoch, what));
         }
         *heard_from = Some(heard.sds);
         api.liveness().beat(stream, &heard);
         // Advance log time to the SDS's before replying, so that later commands are not stamped earlier.
         if let Err(error) = api.group().catch_up(counted) {
-            warn!(sds = %heard.sds, %error, "log time of an SDS is ignored");
+            warn!(sds = %heard.sds, %error, "ignoring the implausible log time reported by a server");
         }
         let (log_time_ms, revision) = (api.stamp(term)?.get(), revision.get());
         let newest_key_id = key_ids.last().copied().unwrap_or(0);
@@ -233,7 +236,7 @@ fn parse(beat: Beat) -> Result<Heard, Status> {
     let bad = |what: String| status::status(Reason::Invalid, what);
     let process = ProcessId::from_slice(&beat.process_id).map_err(|why| bad(why.to_string()))?;
     if beat.devices.len() > MAX_DEVICES_PER_SDS {
-        return Err(bad(format!("a beat names at most {MAX_DEVICES_PER_SDS} devices")));
+        return Err(bad(format!("a heartbeat may list at most {MAX_DEVICES_PER_SDS} devices")));
     }
     let device = |device: pflex_proto::pb::DeviceBeat| HeardDevice {
         device: DeviceId(device.device_id),

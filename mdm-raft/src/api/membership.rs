@@ -56,20 +56,20 @@ impl Api {
         let group = self.group().status();
         if votes(&group, id) {
             self.same_node(&group, &request).await?;
-            return Ok(done(&group, format!("mdm {id} votes")));
+            return Ok(done(&group, format!("MDM {id} is a voting member")));
         }
         let mut voters = voters(&group);
         voters.insert(id);
         if voters.len() > MOST_VOTERS {
             return Err(refused(format!(
-                "mdm {id}: a cluster has at most {MOST_VOTERS} voting MDMs; remove one first"
+                "cannot add MDM {id}: a cluster has at most {MOST_VOTERS} voting MDMs; remove one first"
             )));
         }
         if let Some(waiting) = self.bring_up(&group, &request).await? {
             return Ok(waiting);
         }
         self.change_voters(voters).await?;
-        Ok(done(&self.group().status(), format!("mdm {id} votes")))
+        Ok(done(&self.group().status(), format!("MDM {id} is a voting member")))
     }
 
     /// Removes a member, or takes the next step towards that. Succeeds if the id is not a member.
@@ -79,28 +79,28 @@ impl Api {
         let group = self.group().status();
         if !group.members.contains_key(&id) {
             self.keep_out(&group, id).await?;
-            return Ok(done(&group, format!("mdm {id} is no member")));
+            return Ok(done(&group, format!("MDM {id} is not a member")));
         }
         if !votes(&group, id) {
             dry_run::stop()?;
             self.group().remove_learners([id].into()).await.map_err(cluster::membership_error)?;
-            self.record(&group, None, Some(id), format!("mdm {id} was removed before it voted")).await?;
-            return Ok(done(&self.group().status(), format!("mdm {id} is removed")));
+            self.record(&group, None, Some(id), format!("MDM {id} was removed before it became a voter")).await?;
+            return Ok(done(&self.group().status(), format!("MDM {id} was removed")));
         }
         let mut left = voters(&group);
         left.remove(&id);
         if left.is_empty() {
-            return Err(refused(format!("mdm {id}: it is the only one; add another before you remove it")));
+            return Err(refused(format!("cannot remove MDM {id}: it is the only one; add another first")));
         }
         if !request.force {
-            majority_listens(&group, &left, &format!("remove mdm {id}")).await?;
+            majority_listens(&group, &left, &format!("cannot remove MDM {id}")).await?;
         }
         if id == group.id {
             return Err(self.step_down(&group, &left).await);
         }
         self.change_voters(left).await?;
-        self.record(&group, None, Some(id), format!("mdm {id} was removed")).await?;
-        Ok(done(&self.group().status(), format!("mdm {id} is removed")))
+        self.record(&group, None, Some(id), format!("MDM {id} was removed")).await?;
+        Ok(done(&self.group().status(), format!("MDM {id} was removed")))
     }
 
     /// Replaces a member with a new node in a single joint-consensus change, so that the number of voters stays the
@@ -108,15 +108,16 @@ impl Api {
     pub(super) async fn replace_member(&self, request: pb::ReplaceNodeRequest) -> Result<ChangeMembersReply, Status> {
         let _one = self.begin_change().await?;
         let old = MdmId(request.old);
-        let new = request.new.ok_or_else(|| status::status(Reason::Invalid, "the request names no new node"))?;
+        let new =
+            request.new.ok_or_else(|| status::status(Reason::Invalid, "the request does not specify the new MDM"))?;
         let id = new_id(new.id)?;
         if id == old {
-            let what = format!("mdm {id}: a node comes back only under a new id; `cluster replace-node {old} NEW`");
+            let what = format!("MDM {id} must be replaced under a new id; run `pflex cluster replace-node {old} NEW`");
             return Err(status::status(Reason::Invalid, what));
         }
         let group = self.group().status();
         if !votes(&group, old) && !votes(&group, id) {
-            let what = format!("mdm {old}: it is not a voting member; `cluster status` shows those there are");
+            let what = format!("MDM {old} is not a voting member; `pflex cluster status` lists the members");
             return Err(status::status(Reason::NotFound, what));
         }
         if votes(&group, id) {
@@ -135,25 +136,25 @@ impl Api {
             if stay.is_empty() {
                 let both = [old, id].into();
                 self.change_voters(both).await?;
-                return Ok(step(&group, format!("mdm {id} votes beside mdm {old}"), 0));
+                return Ok(step(&group, format!("MDM {id} is a voting member alongside MDM {old}"), 0));
             }
             return Err(self.step_down(&group, &stay).await);
         }
         if goal != voters(&group) {
             // `group` may be from before the new member was added.
-            majority_listens(&self.group().status(), &goal, &format!("replace mdm {old}")).await?;
+            majority_listens(&self.group().status(), &goal, &format!("cannot replace MDM {old}")).await?;
             self.change_voters(goal).await?;
-            self.record(&group, None, Some(old), format!("mdm {id} took the place of mdm {old}")).await?;
+            self.record(&group, None, Some(old), format!("MDM {id} replaced MDM {old}")).await?;
         } else {
             self.keep_out(&group, old).await?;
         }
-        Ok(done(&self.group().status(), format!("mdm {id} has taken the place of mdm {old}")))
+        Ok(done(&self.group().status(), format!("MDM {id} replaced MDM {old}")))
     }
 
     /// Locks out other membership changes, and first completes any that an earlier leader left unfinished. Leader only.
     async fn begin_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
         self.leading()?;
-        let busy = || status::overloaded("another change of the members is being made", cluster::BUSY_RETRY_MS);
+        let busy = || status::overloaded("another membership change is in progress", cluster::BUSY_RETRY_MS);
         let one = self.changing().try_lock().map_err(|_| busy())?;
         if !dry_run::is_active() {
             self.group().settle().await.map_err(cluster::membership_error)?;
@@ -178,19 +179,22 @@ impl Api {
             self.same_node(group, request).await?;
         } else {
             if let Some((other, _)) = group.members.iter().find(|(other, _)| !votes(group, **other)) {
-                let what = format!("mdm {other} is being added; finish that with the same command, or remove it first");
-                return Err(refused(format!("mdm {id}: {what}")));
+                let what = format!(
+                    "MDM {other} is still being added; repeat its `pflex cluster add-node` to finish, or remove it \
+                     first"
+                );
+                return Err(refused(format!("cannot add MDM {id}: {what}")));
             }
             let node = self.identified(request).await?;
             if let Some((other, _)) = group.members.iter().find(|(_, member)| shares(member, &node)) {
-                return Err(refused(format!("mdm {id}: mdm {other} has its address or its store")));
+                return Err(refused(format!("cannot add MDM {id}: MDM {other} has the same address or store")));
             }
-            let what = format!("mdm {id} is being added, at {}", node.api_address);
+            let what = format!("MDM {id} is being added at {}", node.api_address);
             self.record(group, Some((id, node.store)), None, what).await?;
             self.group().add_learner(id, node, None).await.map_err(cluster::membership_error)?;
         }
         let lag = self.group().wait_for_log(id, CAUGHT_UP, ONE_STEP).await;
-        let what = format!("mdm {id} gets the log, {lag} entries are missing");
+        let what = format!("MDM {id} is catching up, {lag} log entries behind");
         Ok((lag > CAUGHT_UP).then(|| step(&self.group().status(), what, lag)))
     }
 
@@ -200,35 +204,37 @@ impl Api {
         let endpoint: Endpoint = request
             .api_address
             .parse()
-            .map_err(|error| status::status(Reason::Invalid, format!("mdm {id}: {error}")))?;
+            .map_err(|error| status::status(Reason::Invalid, format!("MDM {id}: {error}")))?;
         let mut client = ClusterClient::new(endpoint.channel_to(Expected::exactly(Part::Mdm, id.get())));
         let asked = client.identify(Request::new(pb::IdentifyRequest {}));
         let identity = match tokio::time::timeout(IDENTIFY, asked).await.unwrap_or_else(|_| Err(silent())) {
             Ok(identity) => identity.into_inner(),
             Err(error) => {
-                let what = format!("nobody answers as an MDM at {endpoint} ({})", error.message());
-                let what = format!("mdm {id}: {what}; start it with `pflex mdm --config FILE` and a `join` section");
+                let what = format!("no MDM responds at {endpoint} ({})", error.message());
+                let what = format!(
+                    "cannot add MDM {id}: {what}; start it with `pflex mdm --config FILE` and a `join` section"
+                );
                 return Err(refused(what));
             }
         };
         if identity.cluster_id != self.cluster().as_bytes() {
-            let what = format!("mdm {id}: the MDM at {endpoint} belongs to another cluster");
+            let what = format!("cannot add MDM {id}: the MDM at {endpoint} belongs to another cluster");
             return Err(status::status(Reason::WrongCluster, what));
         }
         if identity.id != id.get() {
-            return Err(refused(format!("mdm {id}: the MDM at {endpoint} is mdm {}", identity.id)));
+            return Err(refused(format!("cannot add MDM {id}: the MDM at {endpoint} is MDM {}", identity.id)));
         }
         let store = StoreUuid::from_slice(&identity.store)
-            .map_err(|why| status::status(Reason::Internal, format!("mdm {id}: its store: {why}")))?;
+            .map_err(|why| status::status(Reason::Internal, format!("MDM {id} sent an invalid store uuid: {why}")))?;
         let told = identity.addresses.unwrap_or_default().raft;
         let raft_address = if request.raft_address.is_empty() { told } else { request.raft_address.clone() };
         let told = [&endpoint.to_string(), &raft_address].map(|address| address.parse::<Endpoint>());
         if let Some(wildcard) = told.iter().flatten().find(|endpoint| endpoint.is_wildcard()) {
-            let what = format!("mdm {id}: {wildcard} is where one listens, and the other MDMs do not find it there");
-            return Err(refused(format!("{what}; give an address of its host that they reach")));
+            let what = format!("cannot add MDM {id}: {wildcard} is a wildcard address");
+            return Err(refused(format!("{what}; use an address that the other MDMs can reach")));
         }
         if !listens(&raft_address).await {
-            let what = format!("mdm {id}: this leader cannot reach its Raft port at {raft_address}");
+            let what = format!("cannot add MDM {id}: the leader cannot reach its Raft port at {raft_address}");
             return Err(refused(format!("{what}; check the address and the firewall")));
         }
         Ok(MdmNode { raft_address, api_address: endpoint.to_string(), store })
@@ -251,9 +257,9 @@ impl Api {
         let mut versions = self.versions().await.into_iter();
         match versions.find(|(id, found)| found.or_else(|| registered(*id)).is_some_and(|found| found < version)) {
             None => Ok(()),
-            Some((old, _)) => {
-                Err(refused(format!("mdm {old}: it runs an older build, which cannot do this; upgrade it first")))
-            }
+            Some((old, _)) => Err(refused(format!(
+                "MDM {old} runs an older build that does not support this command; upgrade it first"
+            ))),
         }
     }
 
@@ -297,7 +303,8 @@ impl Api {
             return Err(store_lost(MdmId(request.id)));
         }
         if found.api_address != member.api_address || found.raft_address != member.raft_address {
-            let what = format!("mdm {} is a member at {} and {}", request.id, member.api_address, member.raft_address);
+            let what =
+                format!("MDM {} is already a member at {} and {}", request.id, member.api_address, member.raft_address);
             return Err(status::status(Reason::AlreadyExists, what));
         }
         Ok(())
@@ -323,14 +330,14 @@ impl Api {
             drop(tokio::time::timeout(HAND_OVER, taken).await);
             return self.not_leader();
         }
-        refused(format!("mdm {}: it leads, and no other member can be reached to take over", group.id))
+        refused(format!("MDM {} is the leader, and no other MDM is reachable to take over", group.id))
     }
 
     /// Records a removal that an earlier leader committed in Raft but did not record, which left the removed MDM's
     /// certificate valid.
     async fn keep_out(&self, group: &GroupStatus, id: MdmId) -> Result<(), Status> {
         if self.look(|state| state.may_return(id)) {
-            self.record(group, None, Some(id), format!("mdm {id} was removed")).await?;
+            self.record(group, None, Some(id), format!("MDM {id} was removed")).await?;
         }
         Ok(())
     }
@@ -366,7 +373,7 @@ fn shares(member: &MdmNode, node: &MdmNode) -> bool {
 
 fn new_id(id: u64) -> Result<MdmId, Status> {
     match id {
-        0 => Err(status::status(Reason::Invalid, "mdm 0: ids begin at 1")),
+        0 => Err(status::status(Reason::Invalid, "MDM ids begin at 1, got 0")),
         id => Ok(MdmId(id)),
     }
 }
@@ -378,9 +385,9 @@ async fn majority_listens(group: &GroupStatus, voters: &BTreeSet<MdmId>, what: &
     if up > voters.len() / 2 {
         return Ok(());
     }
-    let down: Vec<String> = listening.iter().filter(|(_, up)| !**up).map(|(id, _)| format!("mdm {id}")).collect();
-    let why = format!("of the {} that would be left only {up} can be reached", voters.len());
-    Err(refused(format!("{what}: {why}; bring back {} first, or replace it", down.join(", "))))
+    let down: Vec<String> = listening.iter().filter(|(_, up)| !**up).map(|(id, _)| format!("MDM {id}")).collect();
+    let why = format!("only {up} of the {} remaining MDMs are reachable, which is not a quorum", voters.len());
+    Err(refused(format!("{what}: {why}; restart or replace {} first", down.join(", "))))
 }
 
 /// Probes whether each member's Raft port accepts a connection. `own` counts as reachable.
@@ -398,7 +405,7 @@ async fn listens(address: &str) -> bool {
 }
 
 fn silent() -> Status {
-    Status::deadline_exceeded(format!("no answer within {} s", IDENTIFY.as_secs()))
+    Status::deadline_exceeded(format!("no response within {} s", IDENTIFY.as_secs()))
 }
 
 fn refused(what: String) -> Status {
@@ -407,8 +414,8 @@ fn refused(what: String) -> Status {
 
 /// Returns the error for a member whose data directory was lost and recreated (S18).
 fn store_lost(id: MdmId) -> Status {
-    let what = format!("mdm {id}: the id belongs to another store; a node that lost its store comes back only under a");
-    status::status(Reason::AlreadyExists, format!("{what} new id: `cluster replace-node {id} NEW`"))
+    let what = format!("MDM id {id} belongs to another store; an MDM that lost its store must rejoin under a");
+    status::status(Reason::AlreadyExists, format!("{what} new id: run `pflex cluster replace-node {id} NEW`"))
 }
 
 fn done(group: &GroupStatus, what: String) -> ChangeMembersReply {

@@ -29,7 +29,7 @@ static NOBODY: LazyLock<String> = LazyLock::new(|| digest(&rand::random::<[u8; 1
 pub(super) async fn hash(password: String, salt: [u8; 16], settings: &Settings) -> Result<String, Status> {
     let least = settings.get(Setting::PasswordLength);
     if (password.chars().count() as u64) < least || password.len() > MOST_BYTES {
-        let what = format!("a password has at least {least} characters and at most {MOST_BYTES} bytes");
+        let what = format!("a password must have at least {least} characters and at most {MOST_BYTES} bytes");
         return Err(status::status(Reason::Invalid, what));
     }
     work(move || digest(&salt, &password)).await?.ok_or_else(unusable)
@@ -56,7 +56,7 @@ fn digest(salt: &[u8; 16], password: &str) -> Option<String> {
 
 async fn work<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     let Ok(place) = PLACES.try_acquire() else {
-        return Err(status::overloaded("many people log in at this moment; try again", 1_000));
+        return Err(status::overloaded("too many logins are in progress; try again", 1_000));
     };
     let turn = WORKING.acquire().await.map_err(|_| unusable())?;
     // The task holds the permits, so that a caller cannot free them early by disconnecting.

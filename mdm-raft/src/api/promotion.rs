@@ -50,11 +50,15 @@ impl Freezes {
 
 fn judge(waited: Duration, dead: bool) -> Result<String, Duration> {
     if dead {
-        return Ok("every old copy is dead: its device has registered a newer life".to_owned());
+        return Ok(
+            "all previous replicas are proven dead: their devices have registered a newer incarnation".to_owned()
+        );
     }
     match TOKENS_END.checked_sub(waited) {
         Some(left) if !left.is_zero() => Err(left),
-        Some(_) | None => Ok(format!("{} s after the freeze no token of before it can be used", TOKENS_END.as_secs())),
+        Some(_) | None => {
+            Ok(format!("all IO tokens from before the freeze have expired (waited {} s)", TOKENS_END.as_secs()))
+        }
     }
 }
 

@@ -34,15 +34,15 @@ impl Caller<'_> {
             return None;
         }
         let why = if let Some(from) = self.other_host() {
-            format!("it runs on another host than this MDM, at {from}")
+            format!("it registers from another host, {from}")
         } else if self.mdms_are_apart() {
             format!("the MDMs are on several hosts: {}", self.mdms.join(", "))
         } else {
             return None;
         };
         Some(format!(
-            "sds {name}: it announces {data}, where only its own host reaches it, and {why}; set `data`, `control` and `management` in its \
-             configuration to an address of its host that the others reach"
+            "server {name} advertises {data}, which only its own host can reach, and {why}; set `data`, \
+                 `control` and `management` in its configuration to an address that other hosts can reach"
         ))
     }
 

@@ -1,5 +1,5 @@
 //! The `Recovery` service: SDS reports after a restore (S19), forced promotion (S12), and devices that their server
-//! refuses to open. The wait before a promotion is in `promotion`.
+//! refuses to open. The wait before a promotion is in `forced_promotion`.
 
 use pflex_common::certificate::Part;
 use pflex_proto::{
@@ -101,7 +101,8 @@ impl Recovery for Api {
             })
             .await?;
         let Some((freeze, judged)) = judged else {
-            let what = format!("pg {index} of pool {pool}: it is not frozen; freeze it first, or it was given up");
+            let what =
+                format!("pg {index} of pool {pool} is not frozen: the forced promotion was cancelled or never started");
             return Err(status::status(Reason::Precondition, what));
         };
         let why_safe = match judged {
@@ -113,7 +114,7 @@ impl Recovery for Api {
             }
         };
         if freeze.device != DeviceId(device_id) {
-            let what = format!("pg {index} of pool {pool}: it is frozen for device {}", freeze.device);
+            let what = format!("pg {index} of pool {pool} is frozen for the promotion of device {}", freeze.device);
             return Err(status::status(Reason::Precondition, what));
         }
         let body = Body::PromotePg(proto::PromotePg {
@@ -145,7 +146,7 @@ impl Recovery for Api {
         let (_, known) = self
             .read(false, |state| {
                 let Some(device) = state.device_refused_by(SdsId(sds_id), &uuid, &path) else {
-                    return Err(status::status(Reason::NotFound, format!("{path}: it is no device of this server")));
+                    return Err(status::status(Reason::NotFound, format!("{path} is not a device of this server")));
                 };
                 let noted = device.refused.as_ref().filter(|refused| refused.why == why && !device.alive);
                 let answer = state.judge_refused(device, asks);
@@ -178,7 +179,7 @@ impl Recovery for Api {
 
 fn what_a_reset_costs(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status> {
     let refuse = |reason, what: &str| Err(status::status(reason, format!("device {id}: {what}")));
-    let Some(device) = state.device(id) else { return refuse(Reason::NotFound, "there is no device of this id") };
+    let Some(device) = state.device(id) else { return refuse(Reason::NotFound, "no such device") };
     let refused = match device.may_be_reset() {
         Ok(refused) => refused,
         Err(what) => return refuse(Reason::Precondition, what),

@@ -30,7 +30,7 @@ impl Refusals {
         let mut refused = self.lock();
         let mut key = (cut(who), cut(why));
         if refused.len() >= MAX_REFUSED_CALLERS - 1 && !refused.contains_key(&key) {
-            key = (OTHERS.to_owned(), "as many callers were told apart as fit".to_owned());
+            key = (OTHERS.to_owned(), "too many distinct callers to list separately".to_owned());
         }
         *refused.entry(key).or_default() += 1;
     }
@@ -59,13 +59,13 @@ pub(super) async fn tell(api: Api, shutdown: Shutdown) {
     while tokio::time::timeout(EVERY, shutdown.cancelled()).await.is_err() {
         let callers = api.refusals().take();
         for caller in &callers {
-            tracing::warn!(who = %caller.who, times = caller.times, "a caller was refused: {}", caller.what);
+            tracing::warn!(who = %caller.who, times = caller.times, "request denied: {}", caller.what);
         }
         if callers.is_empty() || api.leading().is_err() {
             continue;
         }
         if let Err(error) = api.propose(None, Body::NoteRefusals(proto::NoteRefusals { callers })).await {
-            tracing::warn!(error = error.message(), "the audit was not told of refused callers");
+            tracing::warn!(error = error.message(), "cannot record denied requests in the audit log");
         }
     }
 }

@@ -43,7 +43,9 @@ fn logged(source: &BadTokens) -> Result<proto::BadTokens, Status> {
         address => match address.parse() {
             Ok(IpAddr::V4(v4)) => v4.to_ipv6_mapped().octets().to_vec(),
             Ok(IpAddr::V6(v6)) => v6.octets().to_vec(),
-            Err(_) => return Err(status::status(Reason::Invalid, "the address of a source is no IP address")),
+            Err(_) => {
+                return Err(status::status(Reason::Invalid, "the source of rejected tokens is not a valid IP address"));
+            }
         },
     };
     Ok(proto::BadTokens {

@@ -1,4 +1,4 @@
-//! Moving and flattening volumes. These calls start, show and cancel a move; `cuts` drives it.
+//! Moving and flattening volumes. These calls start, show and cancel a move; `snapshot::barrier` drives it.
 
 use pflex_proto::{
     ids::{PoolId, VolumeId},
@@ -47,7 +47,7 @@ impl Relocation for Api {
         self.leading()?;
         let name = request.into_inner().volume;
         let (_, shown) = self.read(false, |state| self.shown_move(state, &name)).await?;
-        let missing = || status::status(Reason::NotFound, format!("volume {name}: there is none of this name"));
+        let missing = || status::status(Reason::NotFound, format!("volume {name}: there is no volume with this name"));
         shown.map(Response::new).ok_or_else(missing)
     }
 }
@@ -60,7 +60,7 @@ impl Api {
         let moving = state.move_of(volume).map(|moving| {
             let reports = self.servers().progress_of(state, moving.to_tree);
             let unserved = state.pgs_of(volume.pool).find(|pg| pg.config.primary.is_none());
-            let unserved = unserved.map(|pg| format!("nobody serves placement group {}", pg.id));
+            let unserved = unserved.map(|pg| format!("placement group {} is unavailable (no primary)", pg.id));
             pb::TreeMoveStatus {
                 to_tree_id: moving.to_tree.get(),
                 to_pool: pool_name(moving.to_pool),

@@ -168,9 +168,10 @@ impl Api {
                 Ok(ended.volume_ids.into_iter().map(|id| self.volume_now(id, String::new())).collect())
             }
             Some(Answer::Error(refusal)) => Err(error::from_refusal(&refusal)),
-            Some(_) | None => {
-                Err(status::status(Reason::OutcomeForgotten, "it has ended, and its result was not kept"))
-            }
+            Some(_) | None => Err(status::status(
+                Reason::OutcomeForgotten,
+                "the operation has finished, but its result is no longer stored",
+            )),
         }
     }
 

@@ -321,7 +321,7 @@ async fn join_tokens_expire_while_the_cluster_is_off() {
     for secret in [[1; 32], bearer::with_lifetime([2; 32], HOUR_MS)] {
         let late = cluster.join_request(2 * HOUR_MS, secret, &public_key()).await;
         let refusal = cluster.api.join(Request::new(late)).await.unwrap_err();
-        assert!(refusal.message().contains("time of this token is over"), "{refusal}");
+        assert!(refusal.message().contains("this token has expired"), "{refusal}");
     }
     let in_time = cluster.join_request(HOUR_MS / 2, [3; 32], &public_key()).await;
     cluster.api.join(Request::new(in_time)).await.unwrap();
@@ -368,5 +368,5 @@ async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
     let create = proto::CreateLoginCode { user_id: 0, hash: bearer::hash(&[3; 32]).to_vec() };
     let code = Bearer::new(cluster.did(HOUR_MS, Body::CreateLoginCode(create)).await, [3; 32]).to_string();
     let refusal = cluster.api.login(Request::new(LoginRequest { code, ..Default::default() })).await.unwrap_err();
-    assert!(refusal.message().contains("time of this token is over"), "{refusal}");
+    assert!(refusal.message().contains("this token has expired"), "{refusal}");
 }

@@ -99,7 +99,8 @@ impl Tokens for Api {
                 })
             })
             .await?;
-        let what = format!("sds {}: only its registered process gets the keys; register first", request.sds_id);
+        let what =
+            format!("server #{}: only its registered process may fetch token keys; register first", request.sds_id);
         let keys = keys.ok_or_else(|| status::status(Reason::NotAllowed, what))?;
         Ok(Response::new(KeysReply { keys }))
     }
@@ -152,7 +153,9 @@ impl Api {
         self.leading()?;
         let mut secret = vec![0; SECRET_BYTES];
         let random = SystemRandom::new().fill(&mut secret);
-        random.map_err(|_| status::status(Reason::Internal, "the system gives no randomness for a secret"))?;
+        random.map_err(|_| {
+            status::status(Reason::Internal, "cannot create a secret: the system random number generator failed")
+        })?;
         let rotate = Body::RotateSecret(proto::RotateSecret { secret });
         match self.propose_once(request.request, rotate).await? {
             (_, Answer::Done(made)) => Ok(RotateSecretReply { key_id: u32::try_from(made.id).unwrap_or(0) }),
@@ -180,7 +183,7 @@ impl Api {
     /// Removes encrypted volumes from the request of a client without encryption support, and returns the refusals.
     /// Such a client would write plain text to the volume and read ciphertext as data.
     fn take_out_encrypted(&self, request: &mut IssueTokensRequest) -> Vec<TokenRefusal> {
-        let why = "it is encrypted, and this client is of a build that knows no encryption";
+        let why = "the volume is encrypted, and this client's release does not support encryption; upgrade the client";
         self.look(|state| {
             let is_encrypted =
                 |id: u64| state.volume(VolumeId(id)).is_some_and(|volume| !volume.wrapped_key.is_empty());

@@ -110,7 +110,8 @@ impl Topology for Api {
         let plan = tokio::task::spawn_blocking(move || inputs.plan()).await;
         let plan = plan.map_err(|why| status::status(Reason::Internal, why.to_string()))?.ok_or_else(|| {
             let what = format!(
-                "pool {pool}: its copies need as many SDSs (or fault sets) with a device in service, so there is no plan"
+                "cannot plan a rebalance of pool {pool}: it has fewer servers (or fault sets) with a device in \
+                     service than copies"
             );
             status::status(Reason::Precondition, what)
         })?;

@@ -117,7 +117,7 @@ impl Users for Api {
         } else if let Who::Known(known) = &caller.who {
             proto::EndLogins { id: known.credential.0, user_id: 0 }
         } else {
-            return Err(status::status(Reason::Invalid, "the request names no login to end"));
+            return Err(status::status(Reason::Invalid, "the request does not specify a login to end"));
         };
         match self.propose(None, Body::EndLogins(end)).await? {
             (_, Answer::Done(done)) => {
@@ -152,7 +152,7 @@ impl Users for Api {
         if let Who::Known(known) = &caller.who
             && self.look(|state| state.is_key(known.credential))
         {
-            return Err(status::status(Reason::NotAllowed, "a key logs nobody in"));
+            return Err(status::status(Reason::NotAllowed, "an API key cannot create a login; log in as a user first"));
         }
         let user = caller.makes_for().map_err(|refusal| self.refuse(&caller.name(String::new()), refusal))?;
         let secret = rand::random::<[u8; 32]>();
@@ -287,14 +287,15 @@ impl Users for Api {
         if !dry_run {
             if let Some(first) = shut_out.first() {
                 let what = format!(
-                    "{first} would be shut out, and {} more: on other hosts processes are known by certificates only",
+                    "closing access would lock out {first} and {} more: processes on other hosts need \
+                         certificates; run `pflex cluster secure` first",
                     shut_out.len() - 1
                 );
                 return Err(status::status(Reason::Precondition, what));
             }
             if !open && !own && !matches!(Caller::of_request().who, Who::Known(_)) {
-                let what =
-                    "this caller would be shut out: log in first, or ask on the host of the cluster as its owner";
+                let what = "closing access would lock out this caller; log in first, or run the command on an MDM's \
+                         host as the user who runs that MDM";
                 return Err(status::status(Reason::Precondition, what));
             }
             self.propose_once(request, Body::CloseAccess(proto::CloseAccess { open })).await?;
@@ -310,7 +311,7 @@ impl Api {
         if wait.is_zero() {
             return Ok(());
         }
-        let what = format!("too many wrong passwords; the next one is taken in {} s", wait.as_secs() + 1);
+        let what = format!("too many wrong passwords; try again in {} s", wait.as_secs() + 1);
         Err(status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
     }
 
@@ -334,7 +335,8 @@ impl Api {
         if caller.role() == Some(Role::Admin) {
             return Ok(());
         }
-        Err(self.refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, "that takes the role admin")))
+        Err(self
+            .refuse(&caller.name(String::new()), status::status(Reason::NotAllowed, "this requires the admin role")))
     }
 
     fn user_named(&self, name: &str) -> Result<User, Status> {

@@ -65,7 +65,7 @@ impl Witnesses {
             tracing::error!(
                 caller = who,
                 revision = %point.revision,
-                "it has followed the cluster to a revision that this MDM lacks: the files here are older"
+                "this MDM's files are older than the cluster: a caller has seen a revision that they lack"
             );
         }
     }
@@ -109,9 +109,10 @@ impl Api {
         let who = who();
         witnesses.note(&who, point, Instant::now());
         let what = format!(
-            "{who} has followed this cluster to revision {}, which this MDM lacks (it is at {}): its files are older than the \
-             cluster. Stop it and put the right ones back, or begin again from what there is: `pflex cluster backup`, then \
-             `pflex cluster restore`; without any files, `pflex cluster restore --from-servers`",
+            "this MDM's files are older than the cluster: {who} has seen revision {}, which they lack (they \
+                 are at {}); stop the MDM and put the current files back, or continue from these with `pflex \
+                 cluster backup` and `pflex cluster restore`; if no files are left, use `pflex cluster restore \
+                 --from-servers`",
             point.revision,
             self.look(State::revision)
         );
@@ -148,9 +149,9 @@ impl Api {
     pub(crate) fn missing_history(&self) -> Option<String> {
         if let Some(committed) = self.group().lacks_since_return() {
             return Some(format!(
-                "the files of mdm {} are older than the cluster, which others followed to log entry {committed}. Start the MDM \
-                 that has the rest; if it is lost for good, save what there is with `pflex cluster backup --stale FILE` and \
-                 begin again with `pflex cluster restore FILE`",
+                "the files of MDM {} are older than the cluster, which reached log entry {committed}; start \
+                     the MDM that has the newer entries, or if it is gone for good, run `pflex cluster backup \
+                     --stale FILE` and `pflex cluster restore FILE`",
                 self.group().identity().node
             ));
         }
@@ -166,10 +167,10 @@ impl Api {
             named = format!("{named} and {} more", lacking.len() - NAMED);
         }
         Some(format!(
-            "these MDMs' files are older than the cluster: {named} followed it to revision {newest}, which is not in them. They \
-             are refused and keep what they hold. Stop these MDMs and put the right files back; if these are the newest there \
-             are, save them with `pflex cluster backup FILE` and begin again with `pflex cluster restore FILE`; if the MDMs \
-             were initialised again, use `pflex cluster restore --from-servers`"
+            "these MDMs' files are older than the cluster: they lack revision {newest}, seen by {named}; those \
+                 callers are refused and keep their data; stop these MDMs and put the current files back; if there \
+                 are no newer files, run `pflex cluster backup FILE` and `pflex cluster restore FILE`; if the MDMs \
+                 were initialised again, use `pflex cluster restore --from-servers`"
         ))
     }
 }

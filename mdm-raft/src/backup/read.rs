@@ -24,13 +24,13 @@ pub enum BackupError {
         known: u32,
     },
     /// The file is truncated before its end block.
-    #[error("it is cut short: it ends in the block at byte {at}; take another copy of it")]
+    #[error("it is truncated in the block at byte {at}; use another copy of the file")]
     Short {
         /// Where the last, incomplete block begins.
         at: u64,
     },
     /// The file is corrupt.
-    #[error("it is damaged at byte {at}: {what}; take another copy of it")]
+    #[error("it is damaged at byte {at}: {what}; use another copy of the file")]
     Damaged {
         /// Where the bad block begins.
         at: u64,
@@ -87,7 +87,7 @@ impl<R: Read> BackupReader<R> {
         }
         let (at, kind, payload) = reader.block()?;
         let head = (kind == HEAD).then(|| Head::decode(payload.as_slice()).ok()).flatten();
-        reader.head = head.ok_or_else(|| damaged(at, "it does not begin with a head"))?;
+        reader.head = head.ok_or_else(|| damaged(at, "the header block is missing"))?;
         Ok(reader)
     }
 
@@ -118,15 +118,15 @@ impl<R: Read> BackupReader<R> {
             END => {
                 let end = proto::End::decode(payload.as_slice()).map_err(|error| damaged(at, error))?;
                 if end.rows != self.rows || end.sha256 != before.finish().as_ref() {
-                    return Err(damaged(at, "its digest is not that of what comes before"));
+                    return Err(damaged(at, "the file digest does not match"));
                 }
                 if self.from.read(&mut [0]).map_err(BackupError::Io)? != 0 {
-                    return Err(damaged(self.at, "something follows its end"));
+                    return Err(damaged(self.at, "unexpected data after the end block"));
                 }
                 self.ended = true;
                 Ok(None)
             }
-            other => Err(damaged(at, format!("a block of kind {other}"))),
+            other => Err(damaged(at, format!("unknown block kind {other}"))),
         }
     }
 
@@ -134,7 +134,7 @@ impl<R: Read> BackupReader<R> {
         let at = self.at;
         let length = self.take_u32(at)?;
         if length > MOST_BLOCK_BYTES {
-            return Err(damaged(at, format!("a block of {length} bytes")));
+            return Err(damaged(at, format!("invalid block length {length}")));
         }
         let kind = self.take(1, at)?[0];
         let payload = self.take(length as usize, at)?;
@@ -148,7 +148,7 @@ impl<R: Read> BackupReader<R> {
 
     fn take_u32(&mut self, block: u64) -> Result<u32, BackupError> {
         let bytes = self.take(4, block)?;
-        Ok(u32::from_le_bytes(bytes.try_into().expect("four were taken")))
+        Ok(u32::from_le_bytes(bytes.try_into().expect("four bytes were read")))
     }
 
     /// Reads exactly `length` bytes. `block` is the current block's offset, for errors.

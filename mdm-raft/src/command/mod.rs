@@ -37,6 +37,8 @@ impl Body {
 
     /// Returns the oldest command version that supports this body. Commands carry that version, because an older member
     /// halts on a version that it does not know.
+    ///
+    /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
             Self::ReportCatalog(_) => CATALOG_VERSION,
@@ -90,7 +92,64 @@ impl Body {
             Self::ReportGroups(report) if !report.trees.is_empty() => SNAPSHOTS_VERSION,
             // An older member would drop the flag, and later diverge from the others on the first snapshot.
             Self::RegisterComponent(register) if register.follows_layers => LAYERS_VERSION,
-            _older => FIRST_VERSION,
+            Self::BootstrapCluster(_)
+            | Self::OpenClientSession(_)
+            | Self::CloseClientSession(_)
+            | Self::RegisterComponent(_)
+            | Self::SetComponentStatus(_)
+            | Self::ChangeSettings(_)
+            | Self::SetStatuses(_)
+            | Self::RecordSample(_)
+            | Self::CreateDomain(_)
+            | Self::CreatePool(_)
+            | Self::CreateSds(_)
+            | Self::CreateSdc(_)
+            | Self::Delete(_)
+            | Self::Rename(_)
+            | Self::RemoveDevice(_)
+            | Self::CreateFaultSet(_)
+            | Self::AssignDevice(_)
+            | Self::CreateVolume(_)
+            | Self::ResizeVolume(_)
+            | Self::MapVolume(_)
+            | Self::UnmapVolume(_)
+            | Self::LimitMapping(_)
+            | Self::ReconfigurePgs(_)
+            | Self::SdsLost(_)
+            | Self::SdsReturned(_)
+            | Self::HoldEvictions(_)
+            | Self::FreezePg(_)
+            | Self::PromotePg(_)
+            | Self::UnfreezePg(_)
+            | Self::JudgeSds(_)
+            | Self::MoveCopies(_)
+            | Self::EnterMaintenance(_)
+            | Self::ApproveSdc(_)
+            | Self::IssueTokens(_)
+            | Self::AckTokens(_)
+            | Self::NoteBadTokens(_)
+            | Self::JudgeClock(_)
+            | Self::JudgeReach(_)
+            | Self::JudgeRoom(_)
+            | Self::RecordMdms(_)
+            | Self::EndRecovery(_)
+            | Self::ReportGroups(_)
+            | Self::BeginLeadership(_)
+            | Self::RotateSecret(_)
+            | Self::SignWithSecret(_)
+            | Self::DropSecret(_)
+            | Self::CreateSnapshot(_)
+            | Self::SetSnapshotState(_)
+            | Self::ExitMaintenance(_)
+            | Self::SetRebuildPolicy(_)
+            | Self::JudgeDisk(_)
+            | Self::DoubleGroups(_)
+            | Self::NoteDevice(_)
+            | Self::StartScrub(_)
+            | Self::EndScrub(_)
+            | Self::MoveLeads(_)
+            | Self::Drain(_)
+            | Self::Rebalance(_) => FIRST_VERSION,
         }
     }
 }

@@ -67,7 +67,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
             })
             .await
         {
-            tracing::debug!(%error, "not registered yet");
+            tracing::debug!(%error, "cannot register this MDM with the leader yet; retrying");
             tokio::time::sleep(RETRY).await;
         }
         loop {
@@ -79,7 +79,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
                 async move { LivenessClient::new(connection).report(report).await }
             });
             if let Err(error) = sent.await {
-                tracing::debug!(%error, "health report not delivered");
+                tracing::debug!(%error, "cannot send a health report to the leader");
             }
             // Report a disk space shortage every second, so that the leader, also a new one, learns promptly of its
             // start and end.

@@ -47,7 +47,7 @@ pub(super) async fn ask(config: MdmConfig, group: RaftGroup, shutdown: Shutdown)
                 Ok(reply) if reply.done => return tracing::info!("{}", reply.step),
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::info!(%error, "the cluster has not taken this MDM in yet");
+                    tracing::info!(%error, "this MDM has not been added to the cluster yet; retrying");
                     let unwanted = matches!(error.reason(), Some(Reason::NotLoggedIn | Reason::NotAllowed));
                     tokio::time::sleep(if unwanted { UNWANTED } else { RETRY }).await;
                 }

@@ -81,7 +81,7 @@ pub struct MemberFile {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// Neither `members` nor `join` lists an MDM.
-    #[error("`members` is empty; list the first members of the cluster, or those to join in a `join` section")]
+    #[error("`members` is empty; list the cluster's initial MDMs, or add a `join` section to join an existing cluster")]
     NoMembers,
     /// Both `members` and `join` are set.
     #[error("`members` and `join` exclude each other; a node that is added later has only `join`")]
@@ -90,7 +90,7 @@ pub enum ConfigError {
     #[error("member id {0} is 0 or listed twice; ids are unique and begin at 1")]
     BadId(MdmId),
     /// Two members have the same store uuid.
-    #[error("store {0} is listed twice; each member has its own")]
+    #[error("store {0} is listed twice; each member needs its own store uuid")]
     SharedStore(StoreUuid),
     /// This MDM's id is not in `members`.
     #[error("`members` has no entry for this member, id {0}")]

@@ -41,13 +41,13 @@ pub enum FoundError {
     #[error("{0}")]
     Password(String),
     /// The CA cannot be created.
-    #[error("cannot make the cluster's authority")]
+    #[error("cannot create the cluster CA")]
     Authority(#[from] rcgen::Error),
     /// The MDM did not become the leader.
-    #[error("the MDM did not become the leader of its own cluster")]
+    #[error("the MDM was not elected leader of its new single-member cluster")]
     NoLeader,
     /// The first command was not applied.
-    #[error("cannot write the cluster's first command")]
+    #[error("cannot write the cluster's bootstrap command")]
     Propose(#[from] ProposeError),
     /// The first command was refused.
     #[error("{0}")]

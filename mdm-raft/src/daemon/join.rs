@@ -29,7 +29,7 @@ pub(super) async fn make_store(config: &MdmConfig) -> Result<(), DaemonError> {
     }
     let store = config.promised.unwrap_or_else(|| StoreUuid(Uuid::new_v4()));
     RaftGroup::create_store(&config.dir, StoreIdentity { cluster: config.cluster, node: config.id, store })?;
-    tracing::info!(mdm = %config.id, %store, "made an empty store; waiting to be added to the cluster");
+    tracing::info!(mdm = %config.id, %store, "created an empty store; waiting to be added to the cluster");
     Ok(())
 }
 

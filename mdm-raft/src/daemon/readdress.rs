@@ -1,5 +1,5 @@
-//! `pflex cluster readdress`: rewrites member addresses in the store of a stopped MDM (`raft::stopped`). Also checks at
-//! startup that an MDM's configured address matches the one in the Raft membership.
+//! `pflex cluster readdress`: rewrites member addresses in the store of a stopped MDM (`raft::offline_store`). Also
+//! checks at startup that an MDM's configured address matches the one in the Raft membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,10 +35,10 @@ pub struct Readdressed {
 #[derive(Debug, thiserror::Error)]
 pub enum ReaddressError {
     /// The store has no Raft members.
-    #[error("this MDM knows of no members; it never belonged to a cluster that has begun")]
+    #[error("this MDM's store lists no members: it has never been part of a running cluster")]
     NoMembers,
     /// The id is not a member's.
-    #[error("mdm {id} is not a member; the members are {members}")]
+    #[error("MDM {id} is not a member; the members are {members}")]
     NotAMember {
         /// The id that was given.
         id: MdmId,
@@ -46,9 +46,7 @@ pub enum ReaddressError {
         members: String,
     },
     /// The address is a wildcard, to which peers cannot connect.
-    #[error(
-        "mdm {id} cannot be found at {address}: that is where one listens; give an address that the other hosts reach"
-    )]
+    #[error("MDM {id} cannot advertise {address}: it is a wildcard address; use an address that other hosts can reach")]
     Wildcard {
         /// The member.
         id: MdmId,
@@ -56,7 +54,7 @@ pub enum ReaddressError {
         address: String,
     },
     /// Two ports would have the same address.
-    #[error("{0} would be the address of two ports; each port of each member has its own")]
+    #[error("{0} would be used twice; each API and Raft port needs its own address")]
     Shared(String),
     /// The store cannot be opened, read or written.
     #[error(transparent)]
@@ -145,8 +143,9 @@ pub(super) async fn compare(config: &MdmConfig, group: &RaftGroup) {
         return;
     }
     tracing::warn!(
-        "the members know this MDM at {} and {}, its configuration says {} and {}: they do not find it there. If hosts have new \
-         addresses, stop each MDM, run `pflex cluster readdress --config FILE` on its host, and start it again",
+        "address mismatch: the cluster has this MDM at {} and {}, but it is configured for {} and {}, so other \
+             MDMs cannot reach it; if hosts have new addresses, stop each MDM, run `pflex cluster readdress \
+             --config FILE` on its host, and start it again",
         known.api_address,
         known.raft_address,
         own.api,

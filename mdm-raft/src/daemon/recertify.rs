@@ -1,7 +1,7 @@
 //! Creates a new CA for a restored cluster, and a certificate for its single MDM.
 //!
 //! A backup has the CA certificates but not their keys. An MDM that lost its own certificate with its directory could
-//! not start, and so could not issue a new one. As in [`super::found`], no port is open to other hosts meanwhile.
+//! not start, and so could not issue a new one. As in `secure_bootstrap`, no port is open to other hosts meanwhile.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

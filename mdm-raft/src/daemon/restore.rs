@@ -54,10 +54,13 @@ pub enum RestoreError {
         source: StateError,
     },
     /// The empty state for a restore from the servers cannot be created.
-    #[error("cannot make an empty state: {0}")]
+    #[error("cannot create an empty state: {0}")]
     Empty(#[source] StateError),
     /// The backup and the configuration belong to different clusters.
-    #[error("backup {} is of cluster {found}, the configuration of {expected}; set `cluster` to the backup's", path.display())]
+    #[error(
+        "backup {} belongs to cluster {found}, but the configuration has {expected}; set `cluster` to the backup's id",
+        path.display()
+    )]
     OtherCluster {
         /// The file.
         path: PathBuf,
@@ -67,7 +70,7 @@ pub enum RestoreError {
         expected: ClusterId,
     },
     /// The CA certificate belongs to another cluster.
-    #[error("the CA certificate is of cluster {found}, the configuration of {expected}")]
+    #[error("the CA certificate belongs to cluster {found}, but the configuration has {expected}")]
     OtherAuthority {
         /// The certificate's cluster.
         found: ClusterId,
@@ -75,7 +78,7 @@ pub enum RestoreError {
         expected: ClusterId,
     },
     /// The system random number generator failed.
-    #[error("the system gives no randomness for a new cluster secret")]
+    #[error("cannot create a new cluster secret: the system random number generator failed")]
     Randomness,
     /// The store cannot be created.
     #[error(transparent)]

@@ -4,6 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures::future::BoxFuture;
 use pflex_common::{
+    display::format_duration,
     net::{ConnectionLimits, Endpoint, ListenError, incoming_within, listen},
     shutdown::Shutdown,
     telemetry::{
@@ -48,7 +49,10 @@ pub enum DaemonError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The store is not the one that the configuration names (S18).
-    #[error("{dir} is store {found}, the configuration says {expected}; a lost store is replaced, never recreated")]
+    #[error(
+        "{dir} holds store {found}, but the configuration expects {expected}; replace an MDM that lost its store \
+         with `pflex cluster replace-node`"
+    )]
     OtherStore {
         /// The directory.
         dir: String,
@@ -59,7 +63,8 @@ pub enum DaemonError {
     },
     /// A joining MDM has no store, but its id already belongs to a member.
     #[error(
-        "mdm {id} is a member with another store, and {dir} has none; a node that lost its store comes back only under a new id: `pflex cluster replace-node {id} NEW`"
+        "MDM {id} is already a member, but {dir} has no store; an MDM that lost its store must rejoin under a \
+             new id: run `pflex cluster replace-node {id} NEW`"
     )]
     IdTaken {
         /// The id.
@@ -71,10 +76,10 @@ pub enum DaemonError {
     #[error(transparent)]
     Listen(#[from] ListenError),
     /// Raft rejected the initial membership.
-    #[error("cannot begin the cluster")]
+    #[error("cannot bootstrap the cluster")]
     Bootstrap(#[from] MembershipError),
     /// The gRPC reflection descriptors do not parse, which is a bug.
-    #[error("cannot describe the API")]
+    #[error("cannot load the gRPC reflection descriptors")]
     Reflection(#[from] tonic_reflection::server::Error),
     /// The API port failed while it ran.
     #[error("the API port failed")]
@@ -203,7 +208,7 @@ fn health(group: &RaftGroup) -> Health {
     let (standing, silence, failed) = (group.standing(), group.silence(), group.status().failed);
     let quorum = match &failed {
         Some(why) => format!("Raft has stopped: {why}"),
-        None => format!("a working majority was heard {} ms ago", silence.as_millis()),
+        None => format!("last contact with a quorum {} ago", format_duration(silence)),
     };
     Health::default().check("membership", standing == Standing::Member, standing.text()).check(
         "quorum",
@@ -217,7 +222,7 @@ async fn begin(config: &MdmConfig, group: &RaftGroup) -> Result<(), DaemonError>
     if !config.bootstraps() || group.is_bootstrapped().await? {
         return Ok(());
     }
-    tracing::info!(cluster = %config.cluster, members = config.first.len(), "beginning a new cluster");
+    tracing::info!(cluster = %config.cluster, members = config.first.len(), "bootstrapping a new cluster");
     match group.bootstrap(config.first.clone()).await {
         Ok(()) => Ok(()),
         // Bootstrapped since the check above, for example by another start of the same member.

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_common::display::format_duration;
 use pflex_proto::ids::{DeviceId, Incarnation, PgId, Revision};
 
 use super::slow::Disk;
@@ -142,6 +143,6 @@ impl DeviceEntry {
             return Some(format!("failed: {why}"));
         }
         let stalled = now.saturating_duration_since(self.progress);
-        (stalled >= stalled_after).then(|| format!("completed nothing for {} s", stalled.as_secs()))
+        (stalled >= stalled_after).then(|| format!("completed no IO for {}", format_duration(stalled)))
     }
 }

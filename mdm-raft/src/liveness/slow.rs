@@ -91,11 +91,7 @@ impl Slowness {
                     (false, strikes) => strikes.min(0).saturating_sub(1),
                 };
                 if seen.strikes >= STRIKES && !known {
-                    let why = format!(
-                        "its disk takes {} for an operation on the average, those of its peers {}",
-                        ms(*mean),
-                        ms(peers)
-                    );
+                    let why = format!("its average disk latency is {}, against {} for its peers", ms(*mean), ms(peers));
                     findings.push((*id, Some(why)));
                 } else if seen.strikes <= -STRIKES && known {
                     findings.push((*id, None));
@@ -170,7 +166,7 @@ mod tests {
             assert_eq!(pool.window(&well), [], "two in a row are a checkpoint");
         }
         assert_eq!((pool.window(&slow), pool.window(&slow)), (vec![], vec![]));
-        let why = "its disk takes 25.0 ms for an operation on the average, those of its peers 0.8 ms";
+        let why = "its average disk latency is 25.0 ms, against 0.8 ms for its peers";
         assert_eq!(pool.window(&slow), [(DeviceId(3), Some(why.to_owned()))]);
         assert_eq!(pool.window(&slow), [], "said once");
         assert_eq!((pool.window(&well), pool.window(&slow)), (vec![], vec![]));

@@ -1,4 +1,4 @@
-//! What components report of their own progress, and what the leader finds stuck (`api::stalls`).
+//! What components report of their own progress, and what the leader finds stuck (`api::health::stalls`).
 
 use pflex_proto::pb;
 

@@ -6,8 +6,9 @@
 //! more than the minimum; the same input gives the same output.
 //!
 //! Reading order: `place` (initial placement), `quota` (each device's share), `rebalance` (moves from an existing
-//! placement), `plan` (those moves with statistics), `rehome` (targets for lost replicas only), `balance` (choice of
-//! primaries), `reach` (moving primaries off devices that clients cannot reach).
+//! placement), `rebalance_plan` (those moves with statistics), `rebuild_targets` (targets for lost replicas only),
+//! `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients cannot
+//! reach).
 
 mod balance;
 mod plan;

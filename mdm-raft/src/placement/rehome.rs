@@ -155,7 +155,7 @@ impl Table {
                 owed => (false, shared, u64::MAX - part(owed), hash),
             }
         };
-        self.allowed(need).min_by_key(|at| key(*at)).expect("only orphans with a choice are looked at")
+        self.allowed(need).min_by_key(|at| key(*at)).expect("only replicas with an allowed target are considered")
     }
 
     /// Assigns a need to device `to`, undoing its previous assignment if it has one.

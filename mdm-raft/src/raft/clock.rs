@@ -24,7 +24,7 @@ pub struct LogClock {
 
 /// An SDS reported a log time that is implausibly far ahead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("its log time {heard} is more than {} days ahead of {ours} here", MAX_OUTAGE.as_secs() / 86_400)]
+#[error("the reported log time {heard} is more than {} days ahead of this MDM's {ours}", MAX_OUTAGE.as_secs() / 86_400)]
 pub struct TooFarAhead {
     /// The reported log time.
     pub heard: LogTime,

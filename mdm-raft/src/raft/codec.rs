@@ -28,7 +28,7 @@ pub enum RecordError {
     #[error("a record of {0} bytes is too short")]
     Short(usize),
     /// A version this code does not know.
-    #[error("record version {0} is newer than this program")]
+    #[error("record version {0} is newer than this release supports")]
     Version(u8),
     /// The bytes changed since they were written.
     #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
@@ -39,7 +39,7 @@ pub enum RecordError {
         computed: u32,
     },
     /// Intact, but not a message of the expected type.
-    #[error("not a record of its kind")]
+    #[error("the record cannot be decoded as the expected type")]
     Protobuf(#[from] prost::DecodeError),
     /// Intact, but a field is missing or invalid.
     #[error("field {0} is missing or malformed")]

@@ -66,7 +66,11 @@ pub(super) fn make_private(dir: &Path) {
         _ => fs::set_permissions(dir, fs::Permissions::from_mode(0o700)),
     });
     if let Err(error) = made {
-        tracing::warn!(dir = %dir.display(), %error, "other users of this host may be able to read the cluster's keys here");
+        tracing::warn!(
+            dir = %dir.display(),
+            %error,
+            "cannot restrict the store directory to its owner; other users may be able to read the cluster's keys"
+        );
     }
 }
 

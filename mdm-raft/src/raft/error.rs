@@ -10,7 +10,8 @@ use pflex_proto::ids::{ClusterId, MdmId, StoreUuid};
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// There is no store in the directory.
-    #[error("{} holds no MDM store; create one with `cluster init`, or with `cluster replace-node` for a member that lost its own", dir.display())]
+    #[error("{} holds no MDM store; create one with `pflex cluster init`, or use `pflex cluster replace-node` if this \
+         MDM lost its store", dir.display())]
     Missing {
         /// The directory.
         dir: PathBuf,
@@ -68,7 +69,8 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// The store is corrupt or has lost data.
-    #[error("{} is damaged: {what}; the other members have the data: remove this node and add a new one (`cluster replace-node`), do not repair it by hand", path.display())]
+    #[error("{} is damaged: {what}; do not repair it by hand: the other MDMs have the data, so replace this one with \
+         `pflex cluster replace-node`", path.display())]
     Damaged {
         /// The file or database.
         path: PathBuf,

@@ -73,7 +73,7 @@ pub(super) fn read(dir: &Path) -> Result<Option<(StoreIdentity, Phase)>, StoreEr
     }
     match parse(&text) {
         Some(parsed) => Ok(Some(parsed)),
-        None => Err(StoreError::Damaged { path, what: "the file is not what was written".into() }),
+        None => Err(StoreError::Damaged { path, what: "the file is malformed or fails its checksum".into() }),
     }
 }
 

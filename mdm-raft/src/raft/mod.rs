@@ -1,8 +1,8 @@
 //! The Raft layer: the log in one RocksDB, the state machine in another, snapshots, and the network between members.
 //!
-//! Reading order: `types` (what openraft is parametrised by), `codec` (records on disk and wire), `durable`, `identity`
-//! and `fatal` (a store's ground rules), `log_store`, `clock`, `state_store`, `snapshot`, `network`, and `group`, the
-//! only part the rest of the MDM uses.
+//! Reading order: `types` (what openraft is parametrised by), `codec` (records on disk and wire), `durable_fs`,
+//! `store_identity` and `fatal` (a store's ground rules), `log_store`, `log_time`, `state_store`, `snapshot`,
+//! `network`, and `group`, the only part the rest of the MDM uses.
 //!
 //! Invariants:
 //! - a vote or an entry is durable before it is acknowledged, in the order in which openraft wrote them;

@@ -83,7 +83,7 @@ impl DiskSpace {
         } else if space.wants_reserve() {
             // Some file systems cannot preallocate. The warnings work without a reserve.
             if let Err(error) = pflex_common::durable::preallocate(&path, space.reserve_size()) {
-                tracing::debug!(%error, "cannot allocate the reserve");
+                tracing::debug!(%error, "cannot allocate the MDM's disk space reserve");
             }
         } else {
             return Ok(space);

@@ -81,11 +81,11 @@ pub(super) fn lead(pg: &Pg) -> Option<Member> {
 /// secondaries joined, left or moved.
 pub(super) fn lead_changed(id: PgId, before: Option<&Pg>, now: Option<&Pg>) -> Option<String> {
     let Some(before) = before else {
-        return Some(format!("placement group {id} is new: those of its pool have doubled"));
+        return Some(format!("placement group {id} was created by a PG split"));
     };
     match (lead(before), now.and_then(lead)) {
         (was, is) if was == is => None,
-        (_, None) => Some(format!("nobody leads placement group {id} any more")),
-        (_, Some(is)) => Some(format!("{is} leads placement group {id} now")),
+        (_, None) => Some(format!("placement group {id} has no primary any more")),
+        (_, Some(is)) => Some(format!("the primary of placement group {id} changed to {is}")),
     }
 }

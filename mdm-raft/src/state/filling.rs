@@ -34,15 +34,18 @@ impl Filling {
     /// Returns the message for operators.
     pub fn words(&self) -> String {
         let Self { stage, percent, device, writable } = self;
-        let help = "add devices, delete volumes, or trim what files no longer use";
+        let help = "add devices, delete volumes or snapshots, or run fstrim on the clients";
         let left = format_size(writable.get());
         match stage {
             Fullness::Filling | Fullness::NearlyFull => {
-                format!("it is {percent} % full: {left} more fit in before device {device} has no room; {help}")
+                format!(
+                    "it is {percent} % full: {left} can be written before device {device} runs out of space; {help}"
+                )
             }
             Fullness::Full => {
                 format!(
-                    "it is full: device {device} has no room, so writes to new places wait, and fail if none comes; {help}"
+                    "it is full: device {device} is out of space, so writes that need new space wait and then \
+                         fail; {help}"
                 )
             }
         }

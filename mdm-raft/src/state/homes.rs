@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, fmt};
 
+use pflex_common::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PoolId};
 
 use super::{
@@ -45,8 +46,11 @@ pub enum Hold {
 impl fmt::Display for Hold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Recovery => "the recovery after a restore is not over",
-            Self::Brake => "over half of the servers fell silent at once within the last minute (S23)",
+            Self::Recovery => "the cluster is recovering from a backup",
+            Self::Brake => {
+                "the mass-failure guard is on: over half of the servers stopped sending heartbeats within the last \
+                 minute"
+            }
         })
     }
 }
@@ -55,18 +59,20 @@ impl fmt::Display for Hold {
 impl fmt::Display for Outlook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Due => f.write_str("new homes are being given"),
-            Self::Held(hold) => write!(f, "new homes wait: {hold}"),
+            Self::Due => f.write_str("rebuild on other devices is starting"),
+            Self::Held(hold) => write!(f, "rebuild is suspended: {hold}"),
             Self::Later(ms) => {
-                write!(f, "new homes once rebuild.delay_ms has passed ({} s left)", ms.div_ceil(1_000))
+                write!(
+                    f,
+                    "rebuild on other devices starts in {} (rebuild.delay_ms)",
+                    format_ms(ms.next_multiple_of(1_000))
+                )
             }
-            Self::Maintenance => f.write_str("its server is in maintenance, so it keeps its place"),
+            Self::Maintenance => f.write_str("not rebuilt while its server is in maintenance"),
             Self::NoDomain => f.write_str("no other fault domain has a device in service"),
-            Self::NoRoomElsewhere => f.write_str("no other device has had room lately"),
-            Self::Unserved => f.write_str("nobody serves its group"),
-            Self::NoRoom => {
-                f.write_str("its device has had no room for copies lately, and no other that may have it has")
-            }
+            Self::NoRoomElsewhere => f.write_str("no other device has free space"),
+            Self::Unserved => f.write_str("its placement group has no primary"),
+            Self::NoRoom => f.write_str("its device recently ran out of space, and no other eligible device has any"),
         }
     }
 }
@@ -188,12 +194,12 @@ impl NoPlace {
     pub const fn words(self) -> &'static str {
         match self {
             Self::Domain => {
-                "missing copies have no place: no other fault domain has a disk in service; start what is lost again, or add \
-                 a server"
+                "missing replicas have no target: no other fault domain has a device in service; restart the \
+                     servers that are down, or add a server"
             }
             Self::Room => {
-                "missing copies have no place: no disk that may have them has room; add disks or servers, delete volumes, or \
-                 trim what files no longer use"
+                "missing replicas have no target: no eligible device has free space; add devices or servers, \
+                     delete volumes, or run fstrim on the clients"
             }
         }
     }

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use pflex_common::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PgId, PoolId};
 
 use super::{
@@ -77,7 +78,7 @@ impl State {
 
     fn paused_words(&self, pool: PoolId) -> Option<String> {
         let paused = self.pools.get(pool).is_some_and(|pool| pool.rebuild.paused);
-        paused.then(|| "it is paused (`pflex rebuild resume`)".to_owned())
+        paused.then(|| "rebuilds are paused (`pflex rebuild resume`)".to_owned())
     }
 
     /// Returns the missing replicas of a pool, or `None` if all its PGs are fully redundant.
@@ -111,8 +112,9 @@ impl State {
         let mut waits: Vec<String> = self.paused_words(pool).into_iter().collect();
         waits.extend(lost.iter().map(|(who, outlooks)| waits_words(who, outlooks)));
         if unserved > 0 {
-            let copies = if unserved == 1 { "1 copy belongs".to_owned() } else { format!("{unserved} copies belong") };
-            waits.push(format!("{copies} to groups that nobody serves"));
+            let copies =
+                if unserved == 1 { "1 replica belongs".to_owned() } else { format!("{unserved} replicas belong") };
+            waits.push(format!("{copies} to placement groups without a primary"));
         }
         waits
     }
@@ -125,11 +127,13 @@ impl State {
     fn out_of_service_words(&self, id: DeviceId) -> String {
         let sds = self.devices.get(id).and_then(|device| self.sds.get(device.sds));
         match sds {
-            Some(sds) if self.device_alive(id) => format!("device {id} of {} has had no room lately", sds.name),
-            Some(sds) if sds.maintenance.is_some() => format!("{} is in maintenance", sds.name),
-            Some(sds) if sds.alive => format!("device {id} of {} is out of service", sds.name),
-            Some(sds) => format!("{} is DOWN", sds.name),
-            None => format!("device {id} is out of service"),
+            Some(sds) if self.device_alive(id) => {
+                format!("device {id} on server {} recently ran out of space", sds.name)
+            }
+            Some(sds) if sds.maintenance.is_some() => format!("server {} is in maintenance", sds.name),
+            Some(sds) if sds.alive => format!("device {id} on server {} is down", sds.name),
+            Some(sds) => format!("server {} is down", sds.name),
+            None => format!("device {id} is down"),
         }
     }
 
@@ -217,7 +221,7 @@ impl State {
             (None, Some((groups_left, state))) => {
                 let why = self.why_opened(now);
                 let job = self.begin_job(pool, kind, (groups_left, state), now, why);
-                Some(part("begin", format!("{kind} {job} of pool {name} begins, {groups_left} groups, {state}")))
+                Some(part("begin", format!("{kind} {job} of pool {name} started for {groups_left} PGs ({state})")))
             }
             (Some(job), Some((groups_left, state))) => {
                 self.advance(&job, groups_left, done, state, now);
@@ -228,8 +232,8 @@ impl State {
                 if kind == JobKind::Rebalance {
                     self.owes_nothing(pool, Device::is_here);
                 }
-                let took = now.at.get().saturating_sub(job.opened.at.get());
-                Some(part("done", format!("{kind} {} of pool {name} is done after {took} ms", job.id)))
+                let took = format_ms(now.at.get().saturating_sub(job.opened.at.get()));
+                Some(part("done", format!("{kind} {} of pool {name} finished after {took}", job.id)))
             }
         }
     }
@@ -245,7 +249,7 @@ impl State {
     /// rebalance that was planned before such a device returned stays open until it is planned again.
     fn plan_what_is_owed(&mut self, pool: PoolId, now: Moment) {
         if self.owed_in(pool).next().is_some() && self.open_job(pool, JobKind::Rebalance).is_none() {
-            self.begin_rebalance(pool, 1, now, "a protected maintenance is over");
+            self.begin_rebalance(pool, 1, now, "refill after a protected maintenance");
             return;
         }
         let is = |row: Option<&Device>| row.is_some_and(|row| row.owed && row.is_here() && row.pool == Some(pool));
@@ -266,13 +270,13 @@ impl State {
     fn balance_waits_for(&self, pool: PoolId, now: LogTime) -> Vec<String> {
         let mut waits: Vec<String> = self.places_of(pool, now).hold().iter().map(ToString::to_string).collect();
         if self.missing_in(pool).is_some() {
-            waits.push("copies that are missing are filled first".to_owned());
+            waits.push("missing replicas are rebuilt first".to_owned());
         }
         if self.open_job(pool, JobKind::Drain).is_some_and(|job| job.state == JobState::Running) {
-            waits.push("devices that are drained go first".to_owned());
+            waits.push("draining devices are emptied first".to_owned());
         }
         for full in self.places_of(pool, now).without_room {
-            waits.push(format!("device {full} has had no room lately, and is given nothing for a while"));
+            waits.push(format!("device {full} recently ran out of space, and receives no replicas for a while"));
         }
         if self.candidates(pool).len() != self.candidates_in_the_end(pool).len() {
             waits.push("a server of the pool is in maintenance".to_owned());
@@ -376,7 +380,7 @@ impl State {
         let shown = news.iter().take(LISTED).map(|part| part.what.clone()).collect::<Vec<_>>().join("; ");
         let more = match news.len().saturating_sub(LISTED) {
             0 => String::new(),
-            more => format!("; and {more} jobs more"),
+            more => format!("; and {more} more jobs"),
         };
         news.truncate(MAX_PARTS);
         self.events.update(now.revision, |event| {
@@ -394,20 +398,20 @@ impl State {
                 return wrong("there is no such pool");
             }
             if id > self.counters().job {
-                return wrong("its number was never given out");
+                return wrong("its id was never allocated");
             }
             if job.is_finished() != job.finished.is_some() || (job.is_finished() && job.groups_left > 0) {
                 return wrong("it is half finished");
             }
             if job.done_before > job.groups_done {
-                return wrong("it has done less than before");
+                return wrong("its progress decreased");
             }
             if job.planned > 0 && (job.kind != JobKind::Rebalance || job.is_finished()) {
-                return wrong("it has plans and is no rebalance that goes on");
+                return wrong("it has planned moves but is not an open rebalance");
             }
             let newest = self.jobs_of(job.pool).rfind(|other| other.kind == job.kind).map(|job| job.id);
             if !job.is_finished() && newest != Some(id) {
-                return wrong("a newer one was begun before it was done");
+                return wrong("a newer job started before it finished");
             }
         }
         for pool in self.pools.keys() {
@@ -416,18 +420,18 @@ impl State {
                     (None, None) => {}
                     (Some(job), Some((groups, state))) => {
                         if (job.groups_left, job.state) != (groups, state) {
-                            let told = format!("{} groups, {}", job.groups_left, job.state);
-                            return Err(format!("{kind} {}: says {told} of {groups} groups, {state}", job.id));
+                            let told = format!("{} PGs, {}", job.groups_left, job.state);
+                            return Err(format!("{kind} {}: records {told} instead of {groups} PGs, {state}", job.id));
                         }
                     }
                     (Some(job), None) if kind == JobKind::Rebuild => {
-                        return Err(format!("rebuild {}: pool {pool} is whole", job.id));
+                        return Err(format!("rebuild {}: pool {pool} is fully redundant", job.id));
                     }
                     (Some(job), None) => return Err(format!("{kind} {}: pool {pool} has nothing to move", job.id)),
                     (None, Some(_)) if kind == JobKind::Rebuild => {
-                        return Err(format!("pool {pool} lacks copies and has no rebuild"));
+                        return Err(format!("pool {pool} lacks replicas and has no rebuild"));
                     }
-                    (None, Some(_)) => return Err(format!("pool {pool} has copies to move and no {kind}")),
+                    (None, Some(_)) => return Err(format!("pool {pool} has replicas to move and no {kind}")),
                 }
             }
             if self.jobs_of(pool).filter(|job| job.is_finished()).count() > MAX_JOBS_KEPT {
@@ -448,8 +452,10 @@ fn waits_words(who: &str, outlooks: &BTreeMap<Outlook, u32>) -> String {
             Outlook::Later(_) if Some(outlook) != longest => {}
             // Already stated in `who`.
             Outlook::Maintenance | Outlook::NoRoom => {}
-            Outlook::NoDomain | Outlook::NoRoomElsewhere if *copies == 1 => said.push(format!("{outlook} for 1 copy")),
-            Outlook::NoDomain | Outlook::NoRoomElsewhere => said.push(format!("{outlook} for {copies} copies")),
+            Outlook::NoDomain | Outlook::NoRoomElsewhere if *copies == 1 => {
+                said.push(format!("{outlook} for 1 replica"))
+            }
+            Outlook::NoDomain | Outlook::NoRoomElsewhere => said.push(format!("{outlook} for {copies} replicas")),
             Outlook::Due | Outlook::Held(_) | Outlook::Later(_) | Outlook::Unserved => said.push(outlook.to_string()),
         }
     }

@@ -16,16 +16,19 @@ use super::{
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum JoinFlaw {
     /// This MDM does not know the token.
-    #[error("the cluster does not know this token: it was deleted, or its time was over long ago")]
+    #[error(
+        "the cluster does not know this token: it was deleted or expired long ago; create a new one with `pflex \
+         cluster join-token create`"
+    )]
     Unknown,
     /// Another process has used the token.
-    #[error("this token was used already, by {by}; each is for one process")]
+    #[error("this token was already used by {by}; each process needs its own")]
     Used {
         /// The component that used the token.
         by: String,
     },
     /// The token is for another component type.
-    #[error("this token is for an {wanted}, and an {found} showed it")]
+    #[error("this token is for an {wanted}, not for an {found}")]
     OtherPart {
         /// The type that the token admits.
         wanted: Part,
@@ -33,7 +36,7 @@ pub enum JoinFlaw {
         found: Part,
     },
     /// The token has expired.
-    #[error("the time of this token is over")]
+    #[error("this token has expired; create a new one with `pflex cluster join-token create`")]
     Expired,
 }
 
@@ -132,7 +135,7 @@ impl State {
 
     /// Returns a component's type and name for messages.
     pub fn part_word(&self, part: Part, id: u64) -> String {
-        self.part_name(part, id).map_or_else(|| format!("{part} #{id}, which is gone"), |name| format!("{part} {name}"))
+        self.part_name(part, id).map_or_else(|| format!("{part} #{id} (removed)"), |name| format!("{part} {name}"))
     }
 
     /// Returns whether `member` is an SDC that has not been approved yet.

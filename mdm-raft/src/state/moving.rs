@@ -95,11 +95,11 @@ impl fmt::Display for Stuck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Held(hold) => hold.fmt(f),
-            Self::Unserved => f.write_str("nobody serves their groups"),
-            Self::Degraded => f.write_str("their groups lack copies, which are filled first"),
+            Self::Unserved => f.write_str("their placement groups have no primary"),
+            Self::Degraded => f.write_str("their placement groups lack replicas, which are rebuilt first"),
             Self::Maintenance => f.write_str("their server is in maintenance"),
-            Self::NoDomain => f.write_str("no other fault domain has a device in service that may have them"),
-            Self::Lost => f.write_str("their device is out of service, and gets no moves but new homes"),
+            Self::NoDomain => f.write_str("no other fault domain has an eligible device in service"),
+            Self::Lost => f.write_str("their device is down, so they are rebuilt instead of moved"),
         }
     }
 }
@@ -166,7 +166,11 @@ impl State {
             }
         }
         let words = |(stuck, copies): (&Stuck, &u32)| {
-            let copies = if *copies == 1 { "1 copy stays".to_owned() } else { format!("{copies} copies stay") };
+            let copies = if *copies == 1 {
+                "1 replica cannot move".to_owned()
+            } else {
+                format!("{copies} replicas cannot move")
+            };
             format!("{copies}: {stuck}")
         };
         reasons.iter().map(words).collect()

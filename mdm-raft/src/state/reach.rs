@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pflex_common::display::format_ms;
 use pflex_proto::ids::{LogTime, PoolId, SdcId, SdsId, VolumeId};
 
 use super::{
@@ -33,7 +34,7 @@ impl State {
         match writers {
             0 | 1 => String::new(),
             writers => {
-                format!("; {writers} of them may write, which destroys an ordinary file system that two of them mount")
+                format!("; {writers} of them may write, which corrupts an ordinary file system if two of them mount it")
             }
         }
     }
@@ -51,7 +52,7 @@ impl State {
         }
         mapped.into_iter().filter_map(move |(id, volumes)| {
             let (sdc, health) = (self.sdc(id)?, health(id)?);
-            Some((sdc, self.volume_words(&volumes)?, format!("it is {}: {}", health.status, health.why)))
+            Some((sdc, self.volume_words(&volumes)?, format!("it is {}: {}", health.status.label(), health.why)))
         })
     }
 
@@ -63,15 +64,15 @@ impl State {
 
     /// Describes an unreachable server, as a sentence about the client.
     pub fn unreached_words(&self, unreached: &Unreached, now: LogTime) -> String {
-        let seconds = now.get().saturating_sub(unreached.since.get()) / 1_000;
+        let duration = format_ms(now.get().saturating_sub(unreached.since.get()) / 1_000 * 1_000);
         let why = if unreached.why.is_empty() { String::new() } else { format!(" ({})", unreached.why) };
         let waits = match self.volume_words(&unreached.volumes) {
-            Some(volumes) => format!("IO of {volumes} has waited {seconds} s there"),
-            None => format!("for {seconds} s by now, and no IO waits there"),
+            Some(volumes) => format!("IO to {volumes} has been stalled for {duration}"),
+            None => format!("unreachable for {duration}, but no IO is stalled"),
         };
         format!(
-            "does not reach {}{why}: {waits}; the server answers the MDM, so look at the network between the two",
-            self.sds_label(unreached.sds)
+            "cannot reach {}{why}: {waits}; the server is active, so check the network between the two",
+            self.server_phrase(unreached.sds)
         )
     }
 

@@ -34,13 +34,13 @@ pub enum RestoreError {
     #[error("{0}: {source}", source = .0.source)]
     Load(#[from] LoadError),
     /// The state contradicts itself.
-    #[error("its rows contradict one another: {0}")]
+    #[error("its contents are inconsistent: {0}")]
     Inconsistent(String),
     /// The backup has no bootstrap record.
-    #[error("it is of a cluster that never began")]
+    #[error("it is from a cluster that was never bootstrapped")]
     NotBootstrapped,
     /// An id space is exhausted, which takes 255 restores.
-    #[error("an id space is used up")]
+    #[error("an id space is exhausted")]
     UsedUp,
 }
 

@@ -87,7 +87,7 @@ fn changes(state: &State, verdicts: Vec<Verdict>) -> Vec<(Component, Status)> {
 
 fn entry((component, status): (Component, Status)) -> proto::SetComponentStatus {
     let (status, why) = match status {
-        Status::Active => (proto::Status::Active, "reports again"),
+        Status::Active => (proto::Status::Active, "its health reports resumed"),
         Status::Stale => (proto::Status::Stale, "its health reports are late"),
         Status::Down => (proto::Status::Down, "its health reports stopped"),
     };

@@ -183,7 +183,7 @@ async fn plan(homeless: Vec<Homeless>) -> Vec<Body> {
     }
     let planned = tokio::task::spawn_blocking(move || homeless.iter().filter_map(Homeless::command).collect());
     planned.await.unwrap_or_else(|why| {
-        tracing::error!("planning new homes: {why}");
+        tracing::error!("cannot plan rebuild targets: {why}");
         Vec::new()
     })
 }

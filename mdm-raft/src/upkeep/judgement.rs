@@ -21,10 +21,12 @@ pub(super) fn judgements(verdicts: Vec<Verdict>) -> Vec<Body> {
 pub(super) fn describe_verdicts(body: &Body) -> Vec<String> {
     let Body::JudgeSds(judge) = body else { return Vec::new() };
     let said = |verdict: &proto::SdsVerdict| match &verdict.verdict {
-        Some(Judged::Lost(lost)) if lost.whole => format!("sds {} is lost: {}", lost.sds_id, lost.why),
-        Some(Judged::Lost(lost)) => format!("sds {} lost {} devices: {}", lost.sds_id, lost.devices.len(), lost.why),
-        Some(Judged::Returned(returned)) => format!("sds {} is heard again", returned.sds_id),
-        None => "no verdict".to_owned(),
+        Some(Judged::Lost(lost)) if lost.whole => format!("server #{} is down ({})", lost.sds_id, lost.why),
+        Some(Judged::Lost(lost)) => {
+            format!("server #{} has {} devices down: {}", lost.sds_id, lost.devices.len(), lost.why)
+        }
+        Some(Judged::Returned(returned)) => format!("server #{} is active again", returned.sds_id),
+        None => "empty failure detection result".to_owned(),
     };
     judge.verdicts.iter().map(said).collect()
 }
@@ -36,7 +38,7 @@ pub(super) fn tell_results(said: &[String], outcome: &Outcome) {
         match &result.error {
             None => tracing::info!("{said}"),
             // The state changed, for example because a newer process registered. The next poll decides again.
-            Some(error) => tracing::info!("{said}: not done: {error}"),
+            Some(error) => tracing::info!("{said}: not applied: {error}"),
         }
     }
 }
@@ -103,7 +105,7 @@ mod tests {
         let bodies = judgements(silent(100));
         assert_eq!(bodies.len(), 1);
         let said = describe_verdicts(&bodies[0]);
-        assert_eq!((said.len(), said[99].as_str()), (100, "sds 100 is lost: silent for 3000 ms"));
+        assert_eq!((said.len(), said[99].as_str()), (100, "server #100 is down (no heartbeat for 3 s)"));
     }
 
     #[test]

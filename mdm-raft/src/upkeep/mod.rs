@@ -3,19 +3,19 @@
 //!
 //! Reading order:
 //!
-//! - `worker`: the loop that polls, probes and proposes
-//! - `chapter`: leadership marks
-//! - `judgement`: failure detection verdicts as commands
-//! - `homes`: rebuild targets for lost replicas
-//! - `leads`: balancing of primaries
-//! - `moves`: drains and rebalances
+//! - `main_loop`: the loop that polls, probes and proposes
+//! - `leadership_mark`: leadership marks
+//! - `failure_detection`: failure detection verdicts as commands
+//! - `rebuild`: rebuild targets for lost replicas
+//! - `primary_balance`: balancing of primaries
+//! - `drain_and_rebalance`: drains and rebalances
 //! - `maintenance`: entry into protected maintenance
-//! - `scrubs`: scrub scheduling and disk faults
+//! - `scrub`: scrub scheduling and disk faults
 //! - `health`: status transitions and samples
-//! - `reach`: servers that clients cannot reach
-//! - `filling`: pool fullness
-//! - `cuts`: snapshot barriers, driven by `api::cuts`
-//! - `schedules`: scheduled snapshots and their retention
+//! - `client_reachability`: servers that clients cannot reach
+//! - `pool_fullness`: pool fullness
+//! - `snapshot::barrier`: snapshot barriers, driven by `api::snapshot::barrier`
+//! - `snapshot::schedules`: scheduled snapshots and their retention
 //!
 //! Only the leader decides. Each verdict takes effect as a logged command that names the process concerned, so a late
 //! verdict cannot affect that process's successor.

@@ -221,7 +221,7 @@ pub(super) async fn commands(group: &RaftGroup, looks: &mut Looks) -> Vec<Body> 
         moving.into_iter().map(|pool| (pool.command(), pool.pool, pool.balance)).collect::<Vec<_>>()
     });
     let planned = planned.await.unwrap_or_else(|why| {
-        tracing::error!("planning moves: {why}");
+        tracing::error!("cannot plan replica moves: {why}");
         Vec::new()
     });
     let mut bodies = Vec::new();

@@ -168,7 +168,8 @@ impl Worker {
     /// Records that implausibly many SDSs are silent, and transfers leadership to an MDM that may still reach them.
     async fn doubt(&self, held: &TooMany) {
         let why = format!(
-            "{} of {} SDSs are silent at once: another leader looks before they are taken for lost",
+            "{} of {} servers stopped sending heartbeats at once; another MDM leader checks before they are \
+                 declared down (mass-failure guard)",
             held.silent, held.of
         );
         let node_id = self.group.identity().node.get();
@@ -180,7 +181,7 @@ impl Worker {
     async fn bootstrap(&self) {
         let mut secret = vec![0; 32];
         if SystemRandom::new().fill(&mut secret).is_err() {
-            tracing::error!("the system gives no randomness for the cluster secret; trying again");
+            tracing::error!("cannot create the cluster secret: the system random number generator failed; retrying");
             return;
         }
         let bootstrap =
@@ -214,7 +215,7 @@ impl Worker {
                     None if quiet => tracing::debug!("{said}"),
                     None => tracing::info!("{said}"),
                     // The state changed, for example because a newer process registered. The next tick decides again.
-                    Some(error) => tracing::info!("{said}: not done: {error}"),
+                    Some(error) => tracing::info!("{said}: not applied: {error}"),
                 },
                 Err(error) => tracing::warn!("{said}: {error}"),
             }
@@ -292,34 +293,38 @@ fn registered_sds(state: &State, now: LogTime) -> Vec<Known> {
 fn describe(body: &Body) -> String {
     match body {
         Body::BootstrapCluster(_) => "bootstrapping the cluster".to_owned(),
-        Body::JudgeSds(judge) => format!("{} verdicts", judge.verdicts.len()),
+        Body::JudgeSds(judge) => format!("recording {} failure detection results", judge.verdicts.len()),
         Body::HoldEvictions(hold) => hold.why.clone(),
         Body::MoveCopies(moves) => {
             let why = match moves.kind() {
-                proto::MoveKind::Lost | proto::MoveKind::Unspecified => "new homes for",
-                proto::MoveKind::Drain => "a drain moves",
-                proto::MoveKind::Balance => "a rebalance moves",
-                proto::MoveKind::NoRoom => "no room for",
+                proto::MoveKind::Lost | proto::MoveKind::Unspecified => "rebuilding",
+                proto::MoveKind::Drain => "draining",
+                proto::MoveKind::Balance => "rebalancing",
+                proto::MoveKind::NoRoom => "target device is full: retargeting",
             };
-            format!("{why} {} copies of pool #{}", moves.moves.len(), moves.pool_id)
+            format!("{why} {} replicas of pool #{}", moves.moves.len(), moves.pool_id)
         }
         Body::MoveLeads(moves) if moves.into_reach => {
-            format!("{} leads of pool #{} leave servers that clients do not reach", moves.moves.len(), moves.pool_id)
+            format!(
+                "moving {} primaries of pool #{} off servers that clients cannot reach",
+                moves.moves.len(),
+                moves.pool_id
+            )
         }
-        Body::MoveLeads(moves) => format!("{} leads of pool #{} even out", moves.moves.len(), moves.pool_id),
-        Body::NoteDevice(note) => format!("faults of the disk of device {}", note.device_id),
-        Body::StartScrub(start) => format!("pool {} is scrubbed", start.pool),
-        Body::EndScrub(end) => format!("scrub {} of pool #{} is over", end.pass, end.pool_id),
-        Body::EnterMaintenance(enter) => format!("sds {} is prepared for maintenance", enter.name),
-        Body::SignWithSecret(sign) => format!("generation {} of the secret signs tokens", sign.key_id),
-        Body::DropSecret(drop) => format!("generation {} of the secret is dropped", drop.key_id),
-        Body::JudgeDisk(judge) if judge.why.is_empty() => format!("device {} is not slow any more", judge.device_id),
+        Body::MoveLeads(moves) => format!("rebalancing {} primaries of pool #{}", moves.moves.len(), moves.pool_id),
+        Body::NoteDevice(note) => format!("recording disk faults of device {}", note.device_id),
+        Body::StartScrub(start) => format!("starting a scrub of pool {}", start.pool),
+        Body::EndScrub(end) => format!("scrub {} of pool #{} finished", end.pass, end.pool_id),
+        Body::EnterMaintenance(enter) => format!("server {} is ready for maintenance", enter.name),
+        Body::SignWithSecret(sign) => format!("signing IO tokens with secret generation {}", sign.key_id),
+        Body::DropSecret(drop) => format!("dropping secret generation {}", drop.key_id),
+        Body::JudgeDisk(judge) if judge.why.is_empty() => format!("device {} is no longer slow", judge.device_id),
         Body::JudgeDisk(judge) => format!("device {} is slow: {}", judge.device_id, judge.why),
-        Body::JudgeClock(judge) => format!("wall clocks of {} components", judge.verdicts.len()),
-        Body::JudgeRoom(judge) => format!("what room {} pools have", judge.pools.len()),
-        Body::JudgeReach(judge) => format!("what {} clients do not reach", judge.clients.len()),
-        Body::SetStatuses(set) => format!("status of {} components", set.entries.len()),
-        Body::BeginLeadership(_) => "a leadership begins".to_owned(),
-        _ => "upkeep".to_owned(),
+        Body::JudgeClock(judge) => format!("recording clock skew changes of {} components", judge.verdicts.len()),
+        Body::JudgeRoom(judge) => format!("recording capacity changes of {} pools", judge.pools.len()),
+        Body::JudgeReach(judge) => format!("recording server reachability changes of {} clients", judge.clients.len()),
+        Body::SetStatuses(set) => format!("recording status changes of {} components", set.entries.len()),
+        Body::BeginLeadership(_) => "recording a new leadership mark".to_owned(),
+        _ => "reconciler command".to_owned(),
     }
 }

@@ -1,4 +1,4 @@
-//! A backup of a cluster that serves, and a cluster made from it.
+//! Backing up a running cluster, and restoring a cluster from the backup.
 
 use std::path::Path;
 
@@ -63,7 +63,7 @@ async fn domains(client: &MdmClient) -> Vec<(u32, String)> {
     asked.await.unwrap().domains.into_iter().map(|domain| (domain.id, domain.name)).collect()
 }
 
-/// What device `n` knows, as the map has it.
+/// Returns the PG reports that device `n` would send, given this map.
 fn known(map: &ClusterMap, n: u32) -> Vec<GroupReport> {
     let mine = map.pgs.values().filter(|pg| pg.replicas.contains(&DeviceId(n)));
     mine.map(|pg| GroupReport {
@@ -106,7 +106,7 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     let path = dir.path().join("backup");
     back_up(&cluster, &path).await;
     assert!(rows(&path).unwrap() > 10);
-    // After the backup the second leaves every group, and the first goes on alone.
+    // After the backup, the second server leaves every PG and the first continues alone.
     let stale = known(&*second.sees(|map| map.pgs.len() == 8).await, 2);
     cluster.create_domain("lost").await.unwrap();
     second.die();
@@ -134,11 +134,15 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     assert_eq!((after.health.as_str(), after.recovering), ("critical", true));
     assert!(after.cluster_generation > before.cluster_generation);
     assert_eq!(after.awaited_sds, ["s1", "s2"]);
-    assert!(after.reasons.iter().any(|reason| reason.why.contains("0 of 2 SDSs have reported")), "{:?}", after.reasons);
+    assert!(
+        after.reasons.iter().any(|reason| reason.why.contains("0 of 2 servers have reported")),
+        "{:?}",
+        after.reasons
+    );
     assert_eq!(after.pgs_unavailable, 8, "nothing is served");
     assert_eq!(domains(&client).await.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>(), ["d"]);
 
-    // An SDS of before is heard only once it has said what it knew.
+    // A server from before the restore is accepted only after it has reported its PG configurations.
     let mute = client.read(PATIENCE, |connection| async move {
         let device = RegisteredDevice { uuid: vec![2; 16], incarnation: 2, capacity_bytes: GIB, ..Default::default() };
         let register = RegisterRequest {
@@ -155,7 +159,7 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     let second = FakeSds::come_back(&client, 2, 2, stale).await;
     let refused = end_recovery(&client, &[]).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::Precondition));
-    assert!(refused.to_string().contains("sds s1 (devices 1) has not reported"), "{refused}");
+    assert!(refused.to_string().contains("server s1 (devices 1) has not reported"), "{refused}");
     let seen = second.sees(|map| map.recovering).await;
     assert!(seen.pgs.values().all(|pg| pg.primary.is_none()), "nobody serves meanwhile");
     let first = FakeSds::come_back(&client, 1, 2, newest).await;
@@ -170,7 +174,7 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     let seen = first.sees(|map| !map.recovering).await;
     assert!(seen.pgs.values().all(|pg| pg.primary == Some(DeviceId(1))));
 
-    // What is made now has no number that was given out before.
+    // New objects never reuse an id that was issued before the restore.
     let made = client.write(PATIENCE, |connection, request| {
         let message = pflex_proto::pb::CreateVolumeRequest {
             request: Some(request),
@@ -182,7 +186,7 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     });
     assert!(made.await.unwrap().id > volume.id + (1 << 40) - 1);
 
-    // Who has seen a later restore follows no MDM of this one.
+    // A client that has seen a newer cluster generation rejects the MDMs of this one.
     let ahead = MdmClient::new("ahead", vec![joining.api()]);
     ahead.set_generation(ClusterGeneration(after.cluster_generation + 1));
     let patience = Patience::within(std::time::Duration::from_millis(500));
@@ -204,7 +208,7 @@ async fn a_lost_copy_is_given_up_by_force_and_named() {
     let first = FakeSds::create(&cluster, 1).await;
     let second = FakeSds::create(&cluster, 2).await;
     cluster.create_volume("v", GIB).await.unwrap();
-    // Each map may still be one of before there were groups.
+    // A server's map may still predate the creation of the PGs.
     let copies = |map: &ClusterMap, copies| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == copies);
     first.sees(|map| copies(map, 2)).await;
     second.die();
@@ -231,13 +235,13 @@ async fn a_lost_copy_is_given_up_by_force_and_named() {
     let frozen = freeze(2).await.unwrap();
     assert_eq!((frozen.lost, frozen.volumes), (vec!["device 1 of sds s1".to_owned()], vec!["v".to_owned()]));
     let seen = status(&cluster.client).await;
-    assert!(seen.reasons.iter().any(|reason| reason.why.contains("promoted by force")), "{:?}", seen.reasons);
+    assert!(seen.reasons.iter().any(|reason| reason.why.contains("frozen for forced promotion")), "{:?}", seen.reasons);
     let map = second.sees(|map| map.pools.values().any(|pool| !pool.frozen.is_empty())).await;
     assert!(map.pgs.values().all(|pg| pg.primary.is_none()));
     let waits = promote().await.unwrap();
     assert!(waits.wait_ms > 60_000, "tokens of before live on: {}", waits.wait_ms);
 
-    // The device comes back without its data: the process that had it open is certainly gone.
+    // The device returns empty, which proves that the process that had it open is dead.
     let emptied = cluster.client.read(PATIENCE, |connection| async move {
         let device = RegisteredDevice {
             uuid: vec![1; 16],
@@ -265,7 +269,7 @@ async fn a_lost_copy_is_given_up_by_force_and_named() {
     });
     let events = events.await.unwrap().events;
     let event = events.iter().find(|event| event.kind == "pg.promote").unwrap();
-    assert!(event.what.contains("whatever only device 1 of sds s1 had is lost"), "{}", event.what);
+    assert!(event.what.contains("only device 1 on server s1 had are lost"), "{}", event.what);
     let unfrozen = cluster.client.write(PATIENCE, |connection, request| {
         let message = UnfreezePgRequest { request: Some(request), pool: "p".into(), index: 3 };
         async move { RecoveryClient::new(connection).unfreeze_pg(message).await }
@@ -320,7 +324,7 @@ async fn a_bad_backup_makes_no_store() {
     let mut flipped = whole.clone();
     flipped[whole.len() / 2] ^= 1;
     assert!(refused(&flipped).contains("damaged at byte"));
-    assert!(refused(&whole[..whole.len() / 2]).contains("cut short"));
+    assert!(refused(&whole[..whole.len() / 2]).contains("truncated"));
     let mut newer = whole.clone();
     newer[8] = 9;
     assert!(refused(&newer).contains("format 9"));

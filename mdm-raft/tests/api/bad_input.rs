@@ -1,4 +1,4 @@
-//! Every request that cannot be carried out gets a precise answer and changes nothing.
+//! Every invalid request gets a precise error and changes nothing.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pflex_common::{mdm::MdmError, net::Endpoint};
@@ -23,7 +23,7 @@ use crate::{
     sds::FakeSds,
 };
 
-/// Sends bytes as they are.
+/// A codec that sends bytes unchanged.
 #[derive(Default)]
 struct Raw;
 
@@ -61,7 +61,7 @@ impl Decoder for Raw {
     }
 }
 
-/// Calls a method with a message that need not be one.
+/// Calls a method with arbitrary bytes as the request.
 pub(crate) async fn raw_call(api: &Endpoint, path: &'static str, message: &'static [u8]) -> Result<Bytes, Status> {
     let mut grpc = Grpc::new(api.channel());
     grpc.ready().await.unwrap();
@@ -69,7 +69,7 @@ pub(crate) async fn raw_call(api: &Endpoint, path: &'static str, message: &'stat
     grpc.unary(request, path.parse().unwrap(), Raw).await.map(tonic::Response::into_inner)
 }
 
-/// The whole map, whatever its revision.
+/// Returns the full cluster map, ignoring its revision.
 async fn map_of(cluster: &Cluster) -> ClusterMap {
     let api = cluster.members.lock().unwrap()[0].api();
     let mut stream = MapClient::new(api.channel()).watch(WatchRequest::default()).await.unwrap().into_inner();
@@ -77,7 +77,7 @@ async fn map_of(cluster: &Cluster) -> ClusterMap {
     ClusterMap { revision: 0, ..map }
 }
 
-/// `write!(cluster, create_pool(CreatePoolRequest { .. }))`: in a session, as people do.
+/// Sends a request in a session, as the command line does: `write!(cluster, create_pool(CreatePoolRequest { .. }))`.
 macro_rules! write {
     ($cluster:expr, $method:ident ($request:expr)) => {{
         let message = $request;
@@ -94,7 +94,7 @@ fn name(name: &str) -> DeleteRequest {
     DeleteRequest { name: name.into(), ..Default::default() }
 }
 
-/// A cluster with a pool, a volume that is mapped, and one that is not.
+/// Starts a cluster with a pool, a mapped volume and an unmapped volume.
 async fn world() -> (Cluster, FakeSds, FakeSds) {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
@@ -137,13 +137,13 @@ async fn every_refusal_is_precise_and_changes_nothing() {
         ("rename nobody", write!(cluster, rename_volume(rename("nobody", "x"))), Reason::NotFound),
         ("map nobody", write!(cluster, map_volume(map("nobody", "c"))), Reason::NotFound),
         ("map to nobody", write!(cluster, map_volume(map("v", "nobody"))), Reason::NotFound),
-        // Capacity: 100 GiB twice, two copies, fivefold.
+        // The over-commit limit is 500 GiB: two 100 GiB devices, two copies, a factor of five.
         ("too much", cluster.create_volume("big", 600 * GIB).await.map(drop), Reason::NoCapacity),
         ("grow too much", write!(cluster, resize_volume(resize("w", 600 * GIB))), Reason::NoCapacity),
         ("beyond any", cluster.create_volume("huge", !4095).await.map(drop), Reason::Invalid),
         ("half a block", cluster.create_volume("odd", GIB + 1).await.map(drop), Reason::Invalid),
         ("shrink", write!(cluster, resize_volume(resize("w", GIB / 2))), Reason::Precondition),
-        // Names.
+        // Invalid names.
         ("64 bytes", cluster.create_domain(&long).await, Reason::Invalid),
         ("no name", cluster.create_domain("").await, Reason::Invalid),
         ("a newline", cluster.create_domain("a\nb").await, Reason::Invalid),
@@ -213,7 +213,7 @@ async fn whoever_belongs_to_another_cluster_is_told_so_by_every_service() {
     let before = map_of(&cluster).await;
     let api = cluster.members.lock().unwrap()[0].api();
     let another = uuid::Uuid::new_v4();
-    /// The status of a call that names another cluster.
+    /// Returns the status of a call that carries another cluster's id.
     macro_rules! strange {
         ($client:ident . $method:ident) => {{
             let mut request = Request::new(Default::default());
@@ -237,7 +237,7 @@ async fn whoever_belongs_to_another_cluster_is_told_so_by_every_service() {
         let said = error.message();
         assert!(said.contains(&cluster.id.to_string()) && said.contains(&another.to_string()), "{what}: {said}");
     }
-    // A component whose own store is another cluster's, though its requests do not say so.
+    // A component whose store belongs to another cluster, although its request metadata names none.
     let stranger = RegisterRequest {
         kind: ComponentKind::Sdc.into(),
         name: "c".into(),

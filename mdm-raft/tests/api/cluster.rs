@@ -1,4 +1,4 @@
-//! A cluster of daemons on loopback ports.
+//! A cluster of in-process MDM daemons on loopback ports.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -30,7 +30,7 @@ pub(crate) const GIB: u64 = 1 << 30;
 
 pub(crate) struct Member {
     pub(crate) file: MdmConfigFile,
-    /// Its Raft traffic, to be cut.
+    /// Injects faults into this member's Raft traffic.
     pub(crate) links: Links,
     _dir: TempDir,
     running: Option<(Shutdown, JoinHandle<Result<(), DaemonError>>)>,
@@ -44,7 +44,7 @@ impl Member {
         self.running = Some((shutdown, task));
     }
 
-    /// Stops cleanly: leadership goes over first.
+    /// Stops the member cleanly, transferring leadership first.
     pub(crate) async fn stop(&mut self) {
         let (shutdown, task) = self.running.take().expect("runs");
         shutdown.cancel();
@@ -59,7 +59,7 @@ impl Member {
     }
 }
 
-/// The members and a client that knows them all.
+/// The MDMs, and a client that has all their addresses.
 pub(crate) struct Cluster {
     pub(crate) id: ClusterId,
     pub(crate) members: Mutex<Vec<Member>>,
@@ -67,12 +67,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `n` members and waits until the first command is in.
+    /// Starts `n` members and waits until the cluster is bootstrapped.
     pub(crate) async fn start(n: u64) -> Self {
         Self::start_within(n, Limits::default()).await
     }
 
-    /// As [`start`](Self::start), with members that take less at a time.
+    /// Like [`start`](Self::start), with the given concurrency limits.
     pub(crate) async fn start_within(n: u64, limits: Limits) -> Self {
         let id = ClusterId(Uuid::new_v4());
         let ports: Vec<u16> = (0..2 * n).map(|_| ports::claim()).collect();
@@ -167,7 +167,7 @@ impl Cluster {
         asked.await.unwrap()
     }
 
-    /// Stops the member that leads; returns its position in `members`.
+    /// Stops the leader and returns its index in `members`.
     pub(crate) async fn stop_leader(&self) -> usize {
         let leader = self.status().await.leader;
         let at = usize::try_from(leader).unwrap() - 1;
@@ -177,17 +177,17 @@ impl Cluster {
         at
     }
 
-    /// Starts a node that waits to be added; returns where it is to be found.
+    /// Starts an MDM that waits to be added, and returns its API address.
     pub(crate) fn join(&self, id: u64) -> Endpoint {
         self.start_joining(self.joining(id, self.client.members()))
     }
 
-    /// As [`join`](Self::join), of a node that can ask nobody.
+    /// Like [`join`](Self::join), but the MDM cannot reach any existing member.
     pub(crate) fn join_blindly(&self, id: u64) -> Endpoint {
         self.start_joining(self.joining(id, vec![Endpoint::new("127.0.0.1", 1)]))
     }
 
-    /// Why a node that should join did not start.
+    /// Starts a joining MDM that is expected to fail, and returns its error.
     pub(crate) async fn join_in_vain(&self, id: u64) -> DaemonError {
         let member = self.joining(id, self.client.members());
         let config = MdmConfig::try_from(member.file.clone()).unwrap();
@@ -217,7 +217,7 @@ impl Cluster {
         api
     }
 
-    /// Takes a member out of this list, for the caller to end. Dropped, its directory goes.
+    /// Removes a member from the list, for the caller to stop. Dropping it deletes its directory.
     pub(crate) fn take(&self, id: u64) -> Member {
         let at = self.at(id);
         self.members.lock().unwrap().remove(at)
@@ -241,7 +241,7 @@ impl Cluster {
     }
 }
 
-/// A leader needs only a majority: the last member may still be starting.
+/// Waits until this member has caught up. A leader needs only a majority, so the last member may still be starting.
 async fn until_it_has_a_domain(api: &Endpoint) {
     let mut admin = AdminClient::new(api.channel());
     let stale = ListRequest { stale: true, ..Default::default() };

@@ -1,4 +1,4 @@
-//! A leader that loses its links to the other MDMs, and nothing else: everybody still reaches it.
+//! A leader that is partitioned from the other MDMs, while servers and clients can still reach it.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use crate::{
     sds::FakeSds,
 };
 
-/// Well past the grace of a leader: one that judged by what it had not heard would have judged by then.
+/// Well past a new leader's grace period, so that a wrong failure verdict would have been made by then.
 const JUDGED_BY_THEN: Duration = Duration::from_secs(4);
 
 async fn three() -> (Cluster, [FakeSds; 3]) {
@@ -35,7 +35,7 @@ fn member(cluster: &Cluster, at: usize) -> (Endpoint, Links) {
     (members[at].api(), members[at].links.clone())
 }
 
-/// Stamps keep coming for so long.
+/// Asserts that the server keeps receiving log time stamps for `time`.
 async fn stamps_for(sds: &FakeSds, time: Duration) {
     let (deadline, mut stamp) = (Instant::now() + time, sds.stamp.clone());
     while Instant::now() < deadline {
@@ -73,7 +73,7 @@ async fn servers_leave_a_deposed_leader_before_the_new_one_takes_them_for_lost()
         assert_eq!(epochs(&map), before, "no group was moved");
     }
 
-    // The old one still believes that it leads, and refuses everything that only a leader may do, at once.
+    // The old leader has not seen a newer term, but must refuse all leader-only requests at once.
     let client = pflex_common::mdm::MdmClient::new("test", vec![api]);
     client.set_cluster(cluster.id);
     let connection = || client.leader_guess().1;
@@ -104,7 +104,7 @@ async fn who_could_hear_nobody_for_want_of_a_quorum_takes_nobody_for_lost() {
     let others = [1, 2].map(|n| member(&cluster, (leader + n) % 3).1);
     let mut stamp = servers[0].stamp.clone();
     stamp.wait_for(|stamp| stamp.0 > 0).await.unwrap();
-    // Nobody can be elected, and the leader leads nobody.
+    // With both followers partitioned, the leader has no quorum and no other can be elected.
     others.iter().for_each(Links::cut);
     let longer_than_a_beat = Duration::from_millis(1_500);
     while tokio::time::timeout(longer_than_a_beat, stamp.changed()).await.is_ok() {}

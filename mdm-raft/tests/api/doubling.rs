@@ -1,5 +1,4 @@
-//! The groups of a pool double: one update has all of it, whoever asks again is told that it is so, and who would not notice
-//! is named.
+//! PG split: it arrives as one map update, repeating the request is harmless, and clients without support are named.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
@@ -71,7 +70,7 @@ async fn a_watcher_gets_the_pool_and_all_of_its_groups_in_one_update() {
         }
     }
 
-    // In another session, as somebody does who does not know how the first try ended.
+    // Repeat the request in a new session, as a caller would that never got the first reply.
     assert_eq!(set(&cluster, "p", 1_024).await.unwrap(), pool);
     for (asked, reason) in [(512, Reason::Invalid), (4_096, Reason::Invalid), (8_192, Reason::LimitReached)] {
         assert_eq!(set(&cluster, "p", asked).await.unwrap_err().reason(), Some(reason), "{asked}");
@@ -80,7 +79,7 @@ async fn a_watcher_gets_the_pool_and_all_of_its_groups_in_one_update() {
     cluster.stop().await;
 }
 
-/// What somebody waits for who doubles in steps.
+/// A caller that splits in several steps waits for this count to reach zero.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_pool_says_how_many_devices_have_not_followed() {
     let cluster = Cluster::start(1).await;
@@ -90,7 +89,7 @@ async fn the_pool_says_how_many_devices_have_not_followed() {
     until_there_are(&cluster, 0).await;
     two.says.send_modify(|says| says.stuck = true);
     set(&cluster, "p", 16).await.unwrap();
-    // The other one is there soon, and this one is not, however long anybody asks.
+    // The other server applies the split soon, but the stuck one never does.
     until_there_are(&cluster, 1).await;
     assert_eq!(to_follow(&cluster).await, 1);
     two.says.send_modify(|says| says.stuck = false);
@@ -122,13 +121,13 @@ async fn a_client_that_does_not_follow_is_named_and_later_kept_out() {
     register_sdc(&cluster, "c", false).await.unwrap();
     let refused = set(&cluster, "p", 16).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::Precondition));
-    assert!(refused.to_string().contains("those of sdc c; upgrade them first"), "{refused}");
+    assert!(refused.to_string().contains("by client c; upgrade them first"), "{refused}");
 
     register_sdc(&cluster, "c", true).await.unwrap();
     set(&cluster, "p", 16).await.unwrap();
     let refused = register_sdc(&cluster, "c", false).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::Precondition));
-    assert!(refused.to_string().contains("have doubled, from 8 to 16"), "{refused}");
+    assert!(refused.to_string().contains("was split from 8 to 16"), "{refused}");
     register_sdc(&cluster, "c", true).await.unwrap();
     cluster.stop().await;
 }

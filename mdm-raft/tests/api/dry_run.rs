@@ -1,4 +1,4 @@
-//! Dry runs: the real checks and no change, also for changes of the members.
+//! Dry runs make the real checks and change nothing, including for membership changes.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,8 @@
-//! Exactly-once under everything at once: requests sent again and again, to anybody, given up half-way and sent late,
-//! while leaders change and all members restart; and what is said when the session is gone (S17).
+//! Exactly-once execution (S17) while requests are retried, sent to any member, cancelled and delayed, leaders change
+//! and all members restart. Also covers the error after a session has expired.
 //!
-//! Each client renames its own volume along a chain of names. A rename that is applied twice, lost, or out of its place
-//! breaks the chain: the next one finds no volume of its name. The audit has one event for each.
+//! Each client renames its own volume along a chain of names. A duplicated, lost or reordered rename breaks the chain,
+//! because the next one finds no volume of that name. The audit log has one event per rename.
 
 use std::{
     sync::{
@@ -33,7 +33,7 @@ const CLIENTS: usize = 3;
 const ROUNDS: usize = 6;
 const PATIENT: Duration = Duration::from_secs(60);
 
-/// `PFLEX_TEST_SEED` runs one again.
+/// Set `PFLEX_TEST_SEED` to repeat a run.
 fn seed() -> u64 {
     let given = std::env::var("PFLEX_TEST_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = given.unwrap_or_else(|| rand::rng().random());
@@ -46,7 +46,7 @@ struct Client {
     session: u64,
     members: Vec<AdminClient<Channel>>,
     rng: StdRng,
-    /// Renames that were answered.
+    /// The number of acknowledged renames.
     done: u64,
     late: u64,
     unanswered: u64,
@@ -62,7 +62,7 @@ impl Client {
         }
     }
 
-    /// To anybody, and perhaps not waited for.
+    /// Sends the request to a random member, sometimes without waiting for the reply.
     async fn send(&mut self, message: RenameRequest) -> Result<Volume, Status> {
         let mut member = self.members.choose(&mut self.rng).unwrap().clone();
         let patience = Duration::from_millis(self.rng.random_range(1..400));
@@ -72,7 +72,7 @@ impl Client {
         }
     }
 
-    /// Until there is a definite answer.
+    /// Retries the rename until its outcome is definite.
     async fn rename(&mut self, message: RenameRequest) -> Result<Volume, Reason> {
         let deadline = Instant::now() + PATIENT;
         loop {
@@ -97,7 +97,7 @@ impl Client {
             assert_eq!(volume.name, message.new_name);
             self.done += 1;
             if self.rng.random_bool(0.3) {
-                // As from a network that delivers late: the same answer, and nothing happens.
+                // Simulate a delayed duplicate: it must get the same reply and have no effect.
                 let again = self.rename(message.clone()).await;
                 assert_eq!(again.map(|volume| volume.id), Ok(volume.id), "the first outcome");
                 self.late += 1;
@@ -127,7 +127,7 @@ async fn volumes(cluster: &Cluster) -> Vec<Volume> {
     listed.await.unwrap().volumes
 }
 
-/// How often each name was given by a rename, as the audit has it.
+/// Returns the new name of every rename in the audit log.
 async fn renames(cluster: &Cluster) -> Vec<String> {
     let (mut after, mut names) = (0, Vec::new());
     loop {
@@ -147,15 +147,14 @@ async fn renames(cluster: &Cluster) -> Vec<String> {
     }
 }
 
-/// What is left of a run, and what must be true of it. The histories alone are judged, so that the test can also show
-/// that it would have found a bug.
+/// The recorded results of a run. The check uses only these, so the test can also prove that it detects bugs.
 #[derive(Clone)]
 struct Seen {
-    /// How many renames each client got an answer to.
+    /// The number of acknowledged renames per client.
     answered: Vec<u64>,
-    /// Of the volumes, in order.
+    /// The final volume names, in client order.
     names: Vec<String>,
-    /// The names that renames gave, as the audit has them.
+    /// The new name of every rename in the audit log.
     renamed: Vec<String>,
 }
 
@@ -177,7 +176,7 @@ impl Seen {
         Ok(())
     }
 
-    /// What a group would leave that executes a command twice, loses one, or answers before the log has it.
+    /// Asserts that the check detects a command that was executed twice, lost, or acknowledged before it was logged.
     fn spoiled_it_is_found_out(&self, rng: &mut impl Rng) {
         let at = rng.random_range(0..self.renamed.len());
         let mine = self.renamed[at].split('-').next().unwrap().to_owned();
@@ -207,7 +206,7 @@ async fn fault(cluster: &Cluster, rng: &mut impl Rng) -> &'static str {
             let transfer = cluster.client.read(PATIENCE, |connection| async move {
                 ClusterClient::new(connection).transfer_leader(TransferLeaderRequest { to: 0 }).await
             });
-            // Who should take over may just be starting.
+            // The transfer may fail because its target is still starting.
             drop(transfer.await);
             "transfer"
         }
@@ -270,7 +269,7 @@ async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
     }
     seen.spoiled_it_is_found_out(&mut rng);
 
-    // Log time passes the sessions' hour: what was never answered is said to be unknown, and is not done.
+    // Advance log time past the one-hour session expiry: a retry then gets an unknown outcome and is not executed.
     let last = done[0].step(done[0].done + 1);
     let stamp = one.stamp.borrow().0;
     let goal = stamp + 3_600_001 + 60_000;

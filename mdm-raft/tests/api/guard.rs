@@ -1,5 +1,5 @@
-//! Floods, strangers and slow ones: refused with a word where a word is possible, while Raft and those who were admitted
-//! go on.
+//! Floods, malformed traffic and slow connections are refused, with an error where possible, while Raft and admitted
+//! clients continue.
 
 use std::{
     io::Write as _,
@@ -26,7 +26,7 @@ use tonic::Code;
 use crate::{bad_input::raw_call, cluster::Cluster};
 
 impl Cluster {
-    /// Client and Raft addresses of every member.
+    /// Returns the API and Raft addresses of every member.
     fn ports(&self) -> Vec<[SocketAddr; 2]> {
         let members = self.members.lock().unwrap();
         let files = &members[0].file.members;
@@ -61,7 +61,7 @@ async fn a_flood_is_answered_with_a_time_to_come_again_and_raft_does_not_notice(
             })
         })
         .collect();
-    // Who keeps to what it is told gets through.
+    // A client that honours the retry delay gets through.
     for n in 0..10 {
         cluster.create_domain(&format!("d{n}")).await.unwrap();
     }
@@ -88,14 +88,14 @@ async fn connections_that_say_nothing_are_few_and_short() {
         for n in 0..3 * PLACES {
             let mut connection = tokio::net::TcpStream::connect(api).await.unwrap();
             if n % 2 == 0 {
-                // As a slow one does: a part of the greeting.
+                // Send only part of the HTTP/2 preface, like a slowloris client.
                 drop(tokio::io::AsyncWriteExt::write_all(&mut connection, b"PRI * HTTP/2.0").await);
             }
             silent.push(connection);
             silent.push(tokio::net::TcpStream::connect(raft).await.unwrap());
         }
     }
-    // Those who were there before are served on.
+    // Existing connections are still served.
     cluster.create_domain("meanwhile").await.unwrap();
     let began = Instant::now();
     for mut connection in silent {
@@ -149,7 +149,7 @@ async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody(
                     _ => Vec::new(),
                 };
                 garbage.extend((0..rng.random_range(1..4_096)).map(|_| rng.random::<u8>()));
-                // It may be cut off before it has said everything.
+                // The server may close the connection before all of it is written.
                 drop(TcpStream::connect(port).unwrap().write_all(&garbage));
             }
         }
@@ -192,7 +192,7 @@ async fn what_is_too_large_malformed_or_too_late_is_refused_before_the_log() {
     let message = CreateDomainRequest { request: Some(request), name: "late".into(), if_not_exists: false };
     let mut late = tonic::Request::new(message.clone());
     late.set_timeout(Duration::from_nanos(1));
-    // The client's own clock ends the call as well; either way nothing may be proposed.
+    // The client's own timeout also ends the call; either way nothing may be proposed.
     drop(admin.create_domain(late).await.unwrap_err());
     let domains = admin.list_domains(ListRequest::default()).await.unwrap().into_inner().domains;
     assert_eq!(domains.len(), 1, "{domains:?}");

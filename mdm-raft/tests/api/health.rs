@@ -1,4 +1,4 @@
-//! Health from reports to transitions, samples and the view of them, through the client port.
+//! Health reports, the status transitions and samples that they cause, and how the API shows them.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ async fn report(cluster: &Cluster, process: u8) -> Result<(), MdmError> {
     report_at(cluster, process, 0).await
 }
 
-/// By a wall clock that shows this; 0: it does not say.
+/// Sends a health report stamped with `wall_ms`; 0 means no timestamp.
 async fn report_at(cluster: &Cluster, process: u8, wall_ms: u64) -> Result<(), MdmError> {
     let sent = cluster.client.read(PATIENCE, |connection| async move {
         let report = HealthReport {
@@ -61,7 +61,7 @@ async fn report_at(cluster: &Cluster, process: u8, wall_ms: u64) -> Result<(), M
     sent.await.map(drop)
 }
 
-/// The SDC `c`, as process 1.
+/// Registers client `c` as process 1.
 async fn register(cluster: &Cluster) {
     let registered = cluster.client.read(PATIENCE, |connection| async move {
         let host = HostInfo { host_name: "box7".into(), cores: 2, ..HostInfo::default() };
@@ -120,7 +120,7 @@ async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
     cluster.stop().await;
 }
 
-/// Why the cluster is not well, of the SDC.
+/// Returns the cluster's health reasons that concern the client.
 async fn reasons(cluster: &Cluster) -> Vec<String> {
     let asked = cluster.client.read(PATIENCE, |connection| async move {
         ClusterClient::new(connection).status(ClusterStatusRequest::default()).await
@@ -150,9 +150,9 @@ async fn a_component_whose_clock_is_off_is_told_of_until_it_is_right() {
             .await
             .unwrap_or_else(|_| panic!("{wanted} at {ahead_ms}"));
     };
-    reported_until(3_600_000, "s ahead of the leader's").await;
+    reported_until(3_600_000, " ahead of the leader's").await;
     reported_until(0, "").await;
-    reported_until(-3_600_000, "s behind the leader's").await;
+    reported_until(-3_600_000, " behind the leader's").await;
     assert_eq!(sdc(&cluster).await.status, "ACTIVE", "it is well all the same");
     cluster.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Copies of a lost server get new homes by themselves, also when the leader changes on the way.
+//! Replicas of a down server are rebuilt on other servers automatically, even across leader changes.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 async fn four(members: u64) -> (Cluster, Vec<FakeSds>) {
     let cluster = Cluster::start(members).await;
-    // Leads that even out, and copies, begin once devices have stayed for a while, and raise epochs: not while a test that
-    // counts them and proposes for those that it has seen takes its time.
+    // Postpone the balancing of primaries and replicas. It raises epochs, which would make this test's proposals stale.
     set(&cluster, "lead.return_ms", HOUR_MS).await;
     cluster.create_pool("p", 16).await;
     let mut sds = Vec::new();
@@ -52,7 +51,7 @@ async fn rebuilds(cluster: &Cluster) -> Vec<RebuildRow> {
     asked.await.unwrap().rebuilds
 }
 
-/// The primaries among `sds` say that their joiners have everything; how many groups did.
+/// Makes the primaries among `sds` report their resyncs as complete. Returns the number of PGs affected.
 async fn filled(cluster: &Cluster, sds: &[FakeSds], map: &ClusterMap) -> usize {
     let mut done = 0;
     for server in sds {
@@ -95,7 +94,7 @@ fn holds(map: &ClusterMap, sds: u32) -> bool {
     map.pgs.values().any(|pg| pg.replicas.iter().any(|device| map.devices[device].sds.get() == sds))
 }
 
-/// The last server dies, and nothing moves for an hour; its number, and the rebuild that waits.
+/// Kills the last server, with a rebuild delay of an hour. Returns its id and the waiting rebuild.
 async fn one_dies(cluster: &Cluster, sds: &mut Vec<FakeSds>) -> (u32, RebuildRow) {
     set_delay(cluster, HOUR_MS).await;
     let dead = sds.remove(3);
@@ -103,7 +102,7 @@ async fn one_dies(cluster: &Cluster, sds: &mut Vec<FakeSds>) -> (u32, RebuildRow
     dead.die();
     let map = sds[0].sees(|map| map.pgs.values().any(|pg| pg.in_sync.len() == 1)).await;
     let [row] = rebuilds(cluster).await.try_into().unwrap();
-    // S11: until its primary answers without them, a copy on the dead server keeps its place.
+    // S11: a replica on the dead server cannot be replaced until its primary has activated a configuration without it.
     for server in sds.iter() {
         server.activate(cluster, &map).await;
     }
@@ -115,7 +114,7 @@ async fn copies_of_a_dead_server_are_filled_elsewhere_and_the_rebuild_is_done() 
     let (cluster, mut sds) = four(1).await;
     let (gone, row) = one_dies(&cluster, &mut sds).await;
     assert_eq!(row.state, "waiting");
-    assert!(row.waits_for[0].starts_with("s4 is DOWN; new homes once rebuild.delay_ms has passed ("), "{row:?}");
+    assert!(row.waits_for[0].starts_with("server s4 is down; rebuild on other devices starts in"), "{row:?}");
 
     set_delay(&cluster, 200).await;
     let map = sds[0].sees(|map| !holds(map, gone)).await;
@@ -129,9 +128,9 @@ async fn copies_of_a_dead_server_are_filled_elsewhere_and_the_rebuild_is_done() 
     let [done] = rebuilds(&cluster).await.try_into().unwrap();
     assert_eq!((done.id, done.state.as_str(), done.groups_done), (row.id, "done", row.groups_left));
 
-    // It is back, and has no part in anything.
+    // The server returns and no longer has any replicas.
     let back = FakeSds::start(&cluster, 4, 2).await;
-    // A watcher may first be told of a map from before its registration.
+    // A watcher may first receive a map from before the server's registration.
     let here = |map: &ClusterMap| map.devices.values().any(|device| device.alive && device.incarnation.get() == 2);
     let map = back.sees(here).await;
     assert!(!holds(&map, gone) && map.pgs.values().all(|pg| pg.in_sync.len() == 2), "{:?}", map.pgs);
@@ -144,7 +143,7 @@ async fn another_leader_goes_on_where_the_last_one_stopped() {
     let (cluster, mut sds) = four(3).await;
     let (gone, row) = one_dies(&cluster, &mut sds).await;
 
-    // Lost under one leader, moved by the next, filled under a third.
+    // The server went down under one leader; the next assigns replica targets, and a third sees the resync complete.
     let stopped = cluster.stop_leader().await;
     set_delay(&cluster, 200).await;
     let map = sds[0].sees(|map| !holds(map, gone)).await;

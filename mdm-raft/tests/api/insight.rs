@@ -1,4 +1,4 @@
-//! What people ask: what happened, why, how close the limits are, what is tuned; and the brake that shows in it.
+//! Events, `pflex why`, limits and settings, and how the mass-failure guard appears in them.
 
 use pflex_proto::pb::{
     ChangeSettingsRequest, Event, LimitsRequest, ListEventsRequest, SettingChange, SettingsReply, WhyReply, WhyRequest,
@@ -76,7 +76,8 @@ async fn events_reasons_limits_and_settings_are_there_to_ask() {
     cluster.stop().await;
 }
 
-/// S23: a leader that hears one SDS of three may be deaf itself. Another one looks, finds the same, and acts.
+/// S23: a leader that gets heartbeats from only one of three servers may itself be partitioned. Another leader confirms
+/// the failure and then acts.
 #[tokio::test(flavor = "multi_thread")]
 async fn silence_of_most_sdss_is_believed_only_after_another_leader_has_looked() {
     let cluster = Cluster::start(3).await;
@@ -101,7 +102,7 @@ async fn silence_of_most_sdss_is_believed_only_after_another_leader_has_looked()
     }
     three.sees(|map| map.sds.values().all(|sds| sds.alive)).await;
 
-    // A second fault, right after the first: it is doubted as well.
+    // A second mass failure right after the first also trips the guard.
     let before = cluster.status().await;
     for sds in [one, two] {
         sds.says.send_modify(|says| says.silent = true);
@@ -112,7 +113,7 @@ async fn silence_of_most_sdss_is_believed_only_after_another_leader_has_looked()
     cluster.stop().await;
 }
 
-/// With nobody to hand over to, the only leader believes what it goes on hearing.
+/// With no MDM to transfer leadership to, the leader acts on its own findings after a delay.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_mdm_waits_and_then_believes_silence() {
     let cluster = Cluster::start(1).await;

@@ -1,4 +1,4 @@
-//! That a server keeps the layers of volumes apart is noted once every member will remember it.
+//! A server's support for volume layers is recorded only once every MDM is known to be able to store it.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use pflex_mdm::{backup::BackupReader, state::State};
 
 use super::{backup::back_up, cluster::Cluster, sds::FakeSds};
 
-/// Whether the members have noted it, as a backup says.
+/// Returns whether the server's layer support is recorded, by reading a backup.
 async fn follows(cluster: &Cluster, sds: &str) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
@@ -30,7 +30,7 @@ async fn a_member_that_does_not_answer_may_be_of_a_build_that_would_forget() {
     away.stop().await;
     let two = FakeSds::create(&cluster, 2).await;
     assert!(!follows(&cluster, "s2").await);
-    // It is back, and the server starts again.
+    // The MDM returns, and the server restarts.
     away.start();
     two.die();
     let noted = async {

@@ -1,4 +1,4 @@
-//! A list that is streamed in pages has the rows of the whole one.
+//! A paginated list has the same rows as the unpaginated one.
 
 use pflex_proto::pb::{ListRequest, lists_client::ListsClient};
 

@@ -1,4 +1,4 @@
-//! Verdicts on SDSs, from their streams to the map.
+//! Failure detection of servers, from their heartbeat streams to the cluster map.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ async fn a_dead_process_is_proven_dead_and_joins_again_as_a_new_life() {
     assert!(two.stamp.borrow().0 > stamp.0, "log time goes on");
     assert_eq!(cluster.status().await.health, "degraded");
 
-    // It comes back, and the primary of a group it has a copy of takes it in.
+    // The server returns, and the primary of one of its PGs adds its replica back to the in-sync set.
     let one = FakeSds::start(&cluster, 1, 2).await;
     let map = two.sees(|map| map.sds.values().all(|sds| sds.alive)).await;
     let pg = map
@@ -97,11 +97,11 @@ async fn a_failed_device_leaves_and_its_sds_stays() {
 async fn a_new_leader_takes_nobody_for_lost() {
     let (cluster, [one, _two, _three]) = three(3).await;
     let epochs = |map: &pflex_common::map::ClusterMap| map.pgs.values().map(|pg| pg.epoch).max();
-    // The volume is younger than every placement: an older map may still be from before the third server had come.
+    // Wait for the volume, which was created after all placement: an older map may predate the third server.
     let before = epochs(&*one.sees(|map| map.volumes.len() == 1).await);
     let term = one.stamp.clone().wait_for(|stamp| stamp.1 > 0).await.unwrap().1;
     cluster.stop_leader().await;
-    // Well past the grace: a leader that judged by what it had not heard would have judged by then.
+    // Wait well past the new leader's grace period, by when a wrong failure verdict would have been made.
     let deadline = Instant::now() + Duration::from_secs(4);
     let mut stamp = one.stamp.clone();
     while Instant::now() < deadline {

@@ -1,4 +1,4 @@
-//! Log time after an outage of all MDMs: SDSs have counted on (S20).
+//! Log time after an outage of all MDMs, during which the servers kept advancing it (S20).
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
     sds::FakeSds,
 };
 
-/// Far above what a test takes, so that only the beat explains it.
+/// Far longer than the test runs, so only the heartbeat can explain the jump in log time.
 const OUTAGE_MS: u64 = 600_000;
 
 async fn issue(cluster: &Cluster, sdc: u32, volume: u64) -> Result<IssueTokensReply, MdmError> {
@@ -59,13 +59,13 @@ async fn new_tokens_are_not_expired_where_log_time_ran_on() {
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
     assert!(tokens[0].expires_log_ms > ahead, "{} is expired at {ahead}", tokens[0].expires_log_ms);
 
-    // Nor is it lost with the leader: an entry has carried it to the others.
+    // The new log time survives a leader change, because a log entry has replicated it.
     cluster.stop_leader().await;
     one.says.send_modify(|says| says.log_time_ms = 0);
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
     assert!(tokens[0].expires_log_ms > ahead);
 
-    // A number that no outage explains changes nothing.
+    // An implausibly large log time is ignored.
     one.says.send_modify(|says| says.log_time_ms = u64::MAX);
     stamp.changed().await.unwrap();
     stamp.changed().await.unwrap();

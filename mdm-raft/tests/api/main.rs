@@ -1,4 +1,4 @@
-//! Three members in this process, and everything through their real client ports.
+//! Integration tests of the MDM API, against in-process clusters on real ports.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(clippy::disallowed_methods, reason = "the channels that are read here belong to simulated clients")]

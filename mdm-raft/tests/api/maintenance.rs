@@ -1,4 +1,4 @@
-//! Maintenance of an SDS through the client port, with another leader on the way.
+//! Server maintenance through the API, across a leader change.
 
 use pflex_common::{map::ClusterMap, mdm::MdmError};
 use pflex_proto::{
@@ -62,7 +62,7 @@ async fn a_server_is_stopped_under_one_leader_and_back_under_another() {
     let rebuilds = cluster.client.read(PATIENCE, |connection| async move {
         WorkClient::new(connection).list_rebuilds(ListRebuildsRequest::default()).await
     });
-    assert_eq!(rebuilds.await.unwrap().rebuilds[0].waits_for, ["s2 is in maintenance"]);
+    assert_eq!(rebuilds.await.unwrap().rebuilds[0].waits_for, ["server s2 is in maintenance"]);
     let status = cluster.status().await;
     assert!(status.reasons.iter().any(|r| r.object == "sds s2" && r.why.starts_with("in maintenance: ")), "{status:?}");
 

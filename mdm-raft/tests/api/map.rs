@@ -1,4 +1,4 @@
-//! Watching the map from any member, across members and leaders.
+//! Watching the cluster map from any member, and resuming across members and leaders.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ async fn watchers_get_a_map_then_each_change_and_go_on_where_they_were() {
     };
     assert!(update.revision > full.revision);
 
-    // From where it was: the missed updates, no full map.
+    // A resumed watch gets the missed updates and no full map.
     let mut resumed = watch(full.revision).await.unwrap();
     let again = loop {
         let reply = resumed.message().await.unwrap().unwrap();
@@ -75,7 +75,7 @@ async fn a_watch_ends_where_no_quorum_is_heard_of_and_not_before() {
         let api = cluster.members.lock().unwrap()[member].api();
         streams.push(MapClient::new(api.channel()).watch(WatchRequest::default()).await.unwrap().into_inner());
     }
-    // A quiet but whole group: five progress messages are more than four seconds.
+    // An idle cluster with a quorum keeps its watches open. Five progress messages take over four seconds.
     for stream in &mut streams {
         let mut progress = 0;
         while progress < 5 {
@@ -84,7 +84,7 @@ async fn a_watch_ends_where_no_quorum_is_heard_of_and_not_before() {
             }
         }
     }
-    // The leader goes: a follower is left with one other, then alone.
+    // Stop the leader, then another member, so that the last one loses its quorum.
     let mut members = std::mem::take(&mut *cluster.members.lock().unwrap());
     members[(leader + 2) % 3].stop().await;
     members[leader].stop().await;

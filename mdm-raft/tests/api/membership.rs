@@ -1,4 +1,4 @@
-//! Members come and go while clients write; nobody is asked to stop.
+//! Adding, removing and replacing MDMs while clients keep writing.
 
 use std::{
     collections::BTreeSet,
@@ -68,7 +68,7 @@ impl Cluster {
         }
     }
 
-    /// Who votes, as the leader says.
+    /// Returns the voters according to the leader.
     pub(crate) async fn voters(&self) -> BTreeSet<u64> {
         let members = self.status().await.members;
         members.into_iter().filter(|member| member.role != "learner").map(|member| member.id).collect()
@@ -86,10 +86,10 @@ async fn a_member_is_not_added_again_where_it_is_not() {
     assert_eq!(elsewhere.reason(), Some(Reason::Precondition), "{elsewhere}");
     let nobody = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let nobody = cluster.add(2, &endpoint(nobody.to_string())).await.unwrap_err();
-    assert!(nobody.to_string().contains("nobody answers"), "{nobody}");
+    assert!(nobody.to_string().contains("no MDM responds"), "{nobody}");
 }
 
-/// Writes for as long as it lives; every write must succeed.
+/// A background task that writes until it is stopped; every write must succeed.
 struct Writer {
     over: Arc<AtomicBool>,
     written: Arc<AtomicU64>,
@@ -127,7 +127,7 @@ impl Writer {
 }
 
 impl Cluster {
-    /// A small write: a session that nobody uses, which the state forgets by itself.
+    /// Makes a small write: opens an unused session, which expires by itself.
     async fn create_volume_like(&self, name: &str) -> Result<(), MdmError> {
         use pflex_proto::pb::{OpenClientRequest, sessions_client::SessionsClient};
         let opened = self.client.read(PATIENCE, |connection| {
@@ -146,12 +146,12 @@ async fn three_become_five_and_three_again_while_a_client_writes() {
         let api = cluster.join(id);
         until_it_answers(&api).await;
         cluster.add(id, &api).await.unwrap();
-        // Asked again, as after a lost answer: nothing happens.
+        // A retry, as after a lost reply, changes nothing.
         cluster.add(id, &api).await.unwrap();
     }
     assert_eq!(cluster.voters().await, [1, 2, 3, 4, 5].into());
 
-    // The leader goes first, whoever it is, and then one that follows.
+    // Remove the leader first, then a follower.
     let leader = cluster.status().await.leader;
     cluster.remove(leader, false).await.unwrap();
     let other = (1..=5).find(|id| *id != leader).unwrap();
@@ -173,11 +173,11 @@ async fn a_member_that_lost_its_store_comes_back_under_a_new_id_only() {
     let lost = cluster.status().await.leader % 3 + 1;
     cluster.take(lost).stop().await;
 
-    // Its directory made anew under the old id is refused before it starts.
+    // An MDM with a recreated directory and the old id is refused at startup.
     let error = cluster.join_in_vain(lost).await;
     assert!(matches!(error, DaemonError::IdTaken { .. }), "{error}");
 
-    // One that cannot ask anybody, and so starts, is refused by the leader, who knows the store.
+    // An MDM that cannot reach the cluster at startup does start, but the leader refuses its unknown store.
     let stranger = cluster.join_blindly(lost);
     until_it_answers(&stranger).await;
     let refused = cluster.add(lost, &stranger).await.unwrap_err();
@@ -189,7 +189,7 @@ async fn a_member_that_lost_its_store_comes_back_under_a_new_id_only() {
     cluster.replace(lost, 4, &api).await.unwrap();
     let expected: BTreeSet<u64> = (1..=4).filter(|id| *id != lost).collect();
     assert_eq!(cluster.voters().await, expected);
-    // Again, as after a lost answer.
+    // A retry, as after a lost reply, succeeds.
     cluster.replace(lost, 4, &api).await.unwrap();
     cluster.create_domain("after").await.unwrap();
     cluster.stop().await;
@@ -218,7 +218,7 @@ async fn who_was_removed_is_told_and_disturbs_nobody() {
     }
     let status = cluster.status().await;
     assert_eq!((status.leader, status.term), (leader, term), "nobody was elected meanwhile");
-    // It serves no map any more, and its stale status does not claim a quorum.
+    // The removed MDM no longer serves the map, and its stale status does not claim a quorum.
     let stale = client.status(ClusterStatusRequest { stale: true }).await.unwrap().into_inner();
     assert_ne!(stale.health, "ok", "{stale:?}");
     cluster.stop().await;
@@ -244,7 +244,7 @@ async fn what_cannot_be_is_refused_and_changes_nothing() {
     assert_eq!(reason(of_another_cluster.remove(1, false).await), Reason::Precondition, "the only one");
     of_another_cluster.stop().await;
 
-    // With one of three down, taking out another would leave two of which one is down.
+    // With one of three down, removing another would leave two members and no quorum.
     let leader = cluster.status().await.leader;
     let (down, up) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.take(down).stop().await;
@@ -287,7 +287,7 @@ pub(crate) async fn until_it_answers(api: &Endpoint) {
     }
 }
 
-/// The gap is printed, not judged: a busy machine may take its time.
+/// The longest pause is printed but not asserted, because it depends on the machine's load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clean_shutdown_of_the_leader_fails_no_request() {
     let cluster = Arc::new(Cluster::start(3).await);
@@ -328,12 +328,12 @@ async fn an_id_belongs_to_one_store_for_ever() {
     let gone = leader % 3 + 1;
     cluster.remove(gone, false).await.unwrap();
     let kept = cluster.take(gone);
-    // Another store under the id of a member that was removed.
+    // A different store cannot use the id of a removed member.
     let stranger = cluster.join(gone);
     until_it_answers(&stranger).await;
     assert_eq!(cluster.add(gone, &stranger).await.unwrap_err().reason(), Some(Reason::AlreadyExists));
     cluster.take(gone).stop().await;
-    // The store that had it comes back.
+    // The original store can rejoin under that id.
     cluster.add(gone, &kept.api()).await.unwrap();
     assert_eq!(cluster.voters().await, [1, 2, 3].into());
     cluster.members.lock().unwrap().push(kept);

@@ -1,4 +1,4 @@
-//! Metadata commands: done once, kept through a change of leader, refused clearly.
+//! Metadata commands are executed once, survive a leader change, and fail with clear errors.
 
 use pflex_proto::{
     pb::{
@@ -165,7 +165,7 @@ async fn an_sds_verifies_what_an_sdc_was_issued() {
     assert_eq!(key.as_bytes().as_slice(), issued.tokens[0].token_key);
     assert_eq!(token.expires.get() - token.issued.get(), 60_000);
 
-    // A client of a build that knows no encryption would write plain text into an encrypted volume.
+    // A client without encryption support would write plain text into an encrypted volume.
     let encrypted = cluster.client.write(PATIENCE, |connection, request| async move {
         let name = "payroll".to_owned();
         let wrapped_key = vec![7; 92];

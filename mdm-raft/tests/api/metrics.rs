@@ -1,4 +1,4 @@
-//! What members publish as metrics: the leader, and nobody else, speaks of the cluster.
+//! The MDMs' metrics: only the leader exports those of the cluster.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{
     sds::FakeSds,
 };
 
-/// The sum over all members of this process, as a dashboard would add them up.
+/// Sums a metric over all members in this process, as a dashboard would.
 fn value(name: &str, labels: &[&str]) -> Option<f64> {
     REGISTRY.snapshot().value(name, labels).map(Data::total)
 }
@@ -24,7 +24,7 @@ async fn until(name: &str, labels: &[&str], wanted: f64) {
     assert!(seen.is_ok(), "{name} {labels:?} is {:?} and not {wanted}", value(name, labels));
 }
 
-/// Clusters of other tests may run in this process, so exact numbers are those of a pool that only this one has.
+/// Other tests' clusters may share this process, so exact values are asserted only for this test's own pool.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_speaks_of_the_cluster_whoever_leads() {
     let cluster = Cluster::start(3).await;
@@ -53,7 +53,7 @@ async fn one_member_speaks_of_the_cluster_whoever_leads() {
 
     cluster.stop_leader().await;
     until("pflex.pool.provisioned", &["measured"], GIB as f64).await;
-    // The new leader misses the old one.
+    // The new leader reports the old one as unreachable, so the cluster is degraded.
     until("pflex.cluster.health", &[], 1.0).await;
     // The new leader has seen two leaderships, and the other member at least the first.
     at_least("pflex.mdm.raft.leader.changes", &[], 3.0);

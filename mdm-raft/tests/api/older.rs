@@ -1,4 +1,4 @@
-//! All MDMs come back with files of before: a host's snapshot, a restored disk.
+//! MDMs that restart with outdated files, as after reverting a VM snapshot or restoring a disk.
 
 use std::{
     fs,
@@ -30,7 +30,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What a snapshot of the host has, while the process in it has nothing to write.
+/// Copies the files of a running but idle MDM, as a VM snapshot would.
 fn copy_running(from: &Path, to: &Path) {
     fn sizes(dir: &Path) -> Vec<(PathBuf, u64)> {
         let entries = fs::read_dir(dir).unwrap().map(Result::unwrap).map(|entry| entry.path());
@@ -49,7 +49,7 @@ fn copy_running(from: &Path, to: &Path) {
     }
 }
 
-/// Runs `change` on the files of each member while none runs.
+/// Stops all members and runs `change` on each one's directory.
 async fn stopped(cluster: &Cluster, change: impl Fn(&Path)) {
     let mut members = std::mem::take(&mut *cluster.members.lock().unwrap());
     for member in &mut members {
@@ -62,7 +62,7 @@ async fn stopped(cluster: &Cluster, change: impl Fn(&Path)) {
     *cluster.members.lock().unwrap() = members;
 }
 
-/// A storage server, as far as the MDMs are concerned, which keeps its files in `dir`.
+/// Returns an MDM client that identifies as a storage server and persists its state in `dir`.
 fn server(cluster: &Cluster, dir: &Path) -> MdmClient {
     let client = MdmClient::with_memory("sds s1", cluster.client.members(), dir.join("mdms"));
     client.set_cluster(cluster.id);
@@ -76,7 +76,7 @@ async fn asked(client: &MdmClient) -> Result<ClusterStatus, MdmError> {
     client.read(patience, call).await
 }
 
-/// Until the server has on disk that it followed the cluster to this revision.
+/// Waits until the server has persisted that it saw `revision`.
 async fn until_followed(dir: &Path, revision: u64) {
     let followed = || {
         let line = fs::read_to_string(dir.join("followed")).unwrap_or_default();
@@ -106,7 +106,7 @@ async fn whoever_followed_the_cluster_further_refuses_older_mdms_until_the_right
         fs::rename(files.with_extension("old"), files).unwrap();
     })
     .await;
-    // They count on, and soon have that revision, too.
+    // The rolled-back MDMs keep committing, and soon reach the same revision number with a different history.
     for n in 0.. {
         cluster.create_domain(&format!("other{n}")).await.unwrap();
         if cluster.status().await.revision > newest + 3 {
@@ -143,8 +143,8 @@ async fn whoever_followed_the_cluster_further_refuses_older_mdms_until_the_right
     cluster.stop().await;
 }
 
-/// Members with older files count on. For a moment their log has an entry of the number that was followed, and their state has
-/// not. Nobody may take it for the one that was followed, not even where the same leadership made the end of the older files.
+/// Rolled-back members keep appending, so for a moment their log has an entry at the index that a server has seen, not
+/// yet applied. It must not be mistaken for the original entry, even if both histories end in the same leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn older_mdms_serve_no_server_at_any_moment_of_their_start() {
     let cluster = Cluster::start(3).await;
@@ -198,8 +198,8 @@ async fn older_mdms_serve_no_server_at_any_moment_of_their_start() {
     cluster.stop().await;
 }
 
-/// Two members make a majority, and neither has what was committed: one was off, the other was given files of before. Only the
-/// servers know.
+/// Two members form a majority, but neither has the committed entries: one was stopped and the other rolled back. Only
+/// the servers have seen those entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_older_files_helps_nobody_to_lead_who_lacks_what_servers_followed() {
     let cluster = Cluster::start(3).await;
@@ -240,7 +240,7 @@ async fn a_member_with_older_files_helps_nobody_to_lead_who_lacks_what_servers_f
     cluster.stop().await;
 }
 
-/// Its host is set back while the leader goes on, which counts on what it has acknowledged.
+/// The follower's host is rolled back while the leader keeps running and relies on its earlier acknowledgements.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_with_older_files_is_filled_again_by_the_leader_that_it_had() {
     let cluster = Cluster::start(3).await;
@@ -267,7 +267,7 @@ async fn a_follower_with_older_files_is_filled_again_by_the_leader_that_it_had()
     cluster.stop().await;
 }
 
-/// It is the whole cluster, as far as its files know.
+/// According to its outdated files, the MDM is the only member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_mdm_with_files_of_when_it_was_the_only_one_does_not_lead_by_itself() {
     let cluster = Cluster::start(1).await;
@@ -300,7 +300,7 @@ async fn until_it_has(member: &MdmClient, revision: u64) {
     }
 }
 
-/// What the only member that is asked knows.
+/// Returns the contacted member's own, possibly stale, status.
 async fn stale(client: &MdmClient) -> Result<ClusterStatus, tonic::Status> {
     let (_, connection) = client.any_member();
     let answer = ClusterClient::new(connection).status(ClusterStatusRequest { stale: true }).await?;

@@ -1,8 +1,8 @@
-//! Ports that stay one test's own, also before its members listen on them and while they are down.
+//! Reserves ports for one test, including before its members listen on them and while they are down.
 //!
-//! What `bind(0)` gives and is let go of again, the kernel gives to the next who asks: with several test processes at once
-//! a member then answered on another cluster's port. These are below those that the kernel gives out, and each is claimed
-//! for as long as the process lives, by a listener on an address that nobody uses.
+//! The kernel reuses a port from `bind(0)` once it is released, so parallel tests could end up on each other's ports.
+//! These ports are below the ephemeral range, and each is reserved for the life of the process by a listener on an
+//! otherwise unused address.
 
 use std::{net::TcpListener, sync::Mutex};
 
@@ -11,7 +11,7 @@ const LAST: u16 = 32_000;
 
 static CLAIMS: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
 
-/// A port of 127.0.0.1 that nobody listens on, and that no other test is given.
+/// Returns a free port of 127.0.0.1 that no other test will get.
 pub(crate) fn claim() -> u16 {
     let start = rand::random_range(FIRST..LAST);
     for port in (start..LAST).chain(FIRST..start) {

@@ -1,4 +1,4 @@
-//! Registering, and only asking who one is.
+//! Component registration, and introductions, which only look up a component's id.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
@@ -36,7 +36,7 @@ async fn register(
     registered.await
 }
 
-/// The whole map of the only member as of a revision: the full map and what follows it, without their revisions.
+/// Returns the single member's map up to revision `at_least`: the full map and later updates, without their revisions.
 async fn map_of(cluster: &Cluster, at_least: u64) -> Vec<String> {
     let api = cluster.members.lock().unwrap()[0].api();
     let mut stream = MapClient::new(api.channel()).watch(WatchRequest::default()).await.unwrap().into_inner();
@@ -66,12 +66,15 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
     let two = FakeSds::create(&cluster, 2).await;
     one.sees(|map| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
     one.stamp.clone().wait_for(|stamp| stamp.0 > 0).await.unwrap();
-    // While it lives nobody else has its name: a copy of its machine would take its place with older data.
+    // While a server is active its name cannot be reused: a clone of its machine would replace it with older data.
     for introduce in [true, false] {
         let refused = register(&cluster, ComponentKind::Sds, "s1", introduce).await.unwrap_err();
         assert_eq!(refused.reason(), Some(Reason::Precondition));
         let said = refused.to_string();
-        assert!(said.contains("it runs at 127.0.0.1:") && said.contains("another server under its name"), "{said}");
+        assert!(
+            said.contains("is already active at 127.0.0.1:") && said.contains("a clone or has a duplicate name"),
+            "{said}"
+        );
     }
     let id = one.id;
     assert!(two.sees(|map| map.sds.len() == 2).await.sds.values().all(|sds| sds.alive));
@@ -93,7 +96,7 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
     let unknown = register(&cluster, ComponentKind::Sds, "nobody", true).await.unwrap_err();
     assert_eq!(unknown.reason(), Some(Reason::NotFound));
 
-    // What the introduction must not be.
+    // Unlike an introduction, a real registration changes the map.
     let registered = register(&cluster, ComponentKind::Sds, "s1", false).await.unwrap();
     assert_eq!(registered.registrations, 2);
     assert_ne!(map_of(&cluster, registered.revision).await, before, "it is there, without its devices");

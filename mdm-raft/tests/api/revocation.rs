@@ -1,4 +1,4 @@
-//! Unmapping, and mapping read-only what was read-write, returns when every live SDS has confirmed (S20).
+//! Unmapping a volume, or making its mapping read-only, returns once every active server has confirmed (S20).
 
 use pflex_proto::pb::{
     Access, ComponentKind, CreateSdsRequest, MapVolumeRequest, MappingReply, RegisterRequest, UnmapVolumeRequest,

@@ -1,4 +1,4 @@
-//! An SDS as the MDM sees it: a control port, a registration, a watch of the map, and a liveness stream.
+//! A fake SDS with what the MDM sees of one: a control port, a registration, a map watch and a heartbeat stream.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,14 +25,14 @@ use crate::cluster::{Cluster, GIB, PATIENCE};
 /// Shorter than the real second, to keep tests short.
 const BEAT: Duration = Duration::from_millis(100);
 
-/// One run of an SDS's process.
+/// One process of a fake SDS.
 pub(crate) struct FakeSds {
     pub(crate) id: u32,
     pub(crate) process: Vec<u8>,
     pub(crate) map: Watcher,
-    /// The newest log time the leader stamped, and its term.
+    /// The latest log time received from the leader, and the leader's term.
     pub(crate) stamp: watch::Receiver<(u64, u64)>,
-    /// What it says of itself.
+    /// Controls what the server reports in its heartbeats.
     pub(crate) says: watch::Sender<Says>,
     shutdown: Shutdown,
     control: Option<TcpListener>,
@@ -41,16 +41,16 @@ pub(crate) struct FakeSds {
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Says {
-    /// Connected, and mute.
+    /// Stays connected but sends no heartbeats.
     pub(crate) silent: bool,
-    /// It does not put new revisions into force.
+    /// Does not apply new map revisions.
     pub(crate) stuck: bool,
     pub(crate) device_failed: bool,
-    /// It does not fetch new keys.
+    /// Does not fetch new token keys.
     pub(crate) no_keys: bool,
-    /// How far it has counted log time.
+    /// The log time that the server reports.
     pub(crate) log_time_ms: u64,
-    /// Bytes that new copies still lack, and that were sent to them.
+    /// Resync bytes remaining, and bytes sent.
     pub(crate) resync: (u64, u64),
 }
 
@@ -65,12 +65,12 @@ impl FakeSds {
         Self::start(cluster, n, 1).await
     }
 
-    /// A new process of the SDS, which opened its device for the `incarnation`th time.
+    /// Starts a new process of the SDS, with its device at `incarnation`.
     pub(crate) async fn start(cluster: &Cluster, n: u8, incarnation: u64) -> Self {
         Self::begin(&cluster.client, n, incarnation, None).await
     }
 
-    /// The same with a cluster that was restored: it says first what it knew before.
+    /// Like `start`, for a restored cluster: the server first reports its PG configurations.
     pub(crate) async fn come_back(client: &MdmClient, n: u8, incarnation: u64, known: Vec<GroupReport>) -> Self {
         Self::begin(client, n, incarnation, Some(known)).await
     }
@@ -118,7 +118,7 @@ impl FakeSds {
                 async move { DiscoveryClient::new(connection).register(message).await }
             });
             match registered.await {
-                // As a real one does: its last process may just have ended, and nobody have noticed.
+                // Retry like a real server: the leader may not have noticed yet that the previous process ended.
                 Err(error) if error.reason() == Some(Reason::Precondition) => tokio::time::sleep(BEAT).await,
                 registered => break registered.unwrap(),
             }
@@ -140,14 +140,14 @@ impl FakeSds {
         Self { id: registered.id, process, map, stamp, says, shutdown, control: Some(control), beats }
     }
 
-    /// The process is gone: its connections close, its port refuses.
+    /// Simulates a crash: the connections close and the control port refuses new ones.
     pub(crate) fn die(mut self) {
         self.shutdown.cancel();
         self.control.take();
         self.beats.abort();
     }
 
-    /// It is about to answer in every group that it leads (S11).
+    /// Activates every PG for which this server is primary (S11).
     pub(crate) async fn activate(&self, cluster: &Cluster, map: &ClusterMap) {
         let leads = |pg: &PgConfig| pg.primary.is_some_and(|device| map.devices[&device].sds.get() == self.id);
         let activation = |pg: &PgConfig| PgProposal {
@@ -174,7 +174,7 @@ impl FakeSds {
         }
     }
 
-    /// Waits until its map is as `wanted`.
+    /// Waits until the server's map satisfies `wanted`.
     pub(crate) async fn sees(&self, wanted: impl Fn(&ClusterMap) -> bool) -> Arc<ClusterMap> {
         let mut map = self.map.clone();
         let seen = map.wait_for(|map| map.as_deref().is_some_and(&wanted));
@@ -194,7 +194,7 @@ struct Beats {
     stamped: watch::Sender<(u64, u64)>,
 }
 
-/// Follows the leader and beats until aborted.
+/// Sends heartbeats to the current leader until aborted.
 async fn beat(beats: Beats) {
     loop {
         let (endpoint, connection) = beats.client.leader_guess();

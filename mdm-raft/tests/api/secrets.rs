@@ -1,4 +1,4 @@
-//! Rotating the secret that signs tokens, while SDSs come late with their word and leaders change (S21).
+//! Rotating the secret that signs tokens, with servers that confirm late and leaders that change (S21).
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ impl Cluster {
         rotated.await
     }
 
-    /// The keys of an SDS, as it is told them.
+    /// Returns the ids of the token keys that the MDM gives to this server.
     async fn keys_of(&self, sds: &FakeSds) -> Vec<u32> {
         let asked = self.client.read(PATIENCE, |connection| {
             let request = KeysRequest { sds_id: sds.id, process_id: sds.process.clone() };
@@ -63,7 +63,7 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
     assert_eq!(cluster.keys_of(&one).await, [1, 2], "both verify");
     assert_eq!(cluster.rotate_secret().await.unwrap_err().reason(), Some(Reason::Precondition));
 
-    // What one leader was told, its successor was not: it does not take s1's word for s2's.
+    // Confirmations are soft state: the new leader must not take the one from s1 as covering s2.
     let at = cluster.stop_leader().await;
     cluster.restart(at);
     let deadline = Instant::now() + Duration::from_secs(20);
@@ -78,7 +78,7 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
     assert!(until > status.log_time_ms, "its last token is still good");
     assert_eq!(cluster.rotate_secret().await.unwrap_err().reason(), Some(Reason::Precondition));
 
-    // Log time moves on past the last token.
+    // Advance log time past the expiry of the last token.
     one.says.send_modify(|says| says.log_time_ms = until + 1);
     cluster.until_keys(&[(2, "signing")]).await;
     assert_eq!(cluster.keys_of(&two).await, [2]);

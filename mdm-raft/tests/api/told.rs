@@ -1,30 +1,30 @@
-//! What watchers of the map were told, and whether they may rely on it: every change once, in order, the same to all.
+//! Records what map watchers receive, and checks that all get every change exactly once and in order.
 //!
-//! Used with members in this process and with real ones. The checker judges histories alone, so that each test can also
-//! show that it would have found a bug: it spoils a copy of what it just recorded and expects a complaint.
+//! Used with both in-process and real MDMs. The checker uses only the recorded histories, so each test can also prove
+//! that it detects bugs: it mutates a copy of a history and expects an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::pb::{MapUpdate, WatchReply, watch_reply::Event};
 use rand::{Rng, RngExt as _};
 
-/// One thing a watcher was told.
+/// One event that a watcher received.
 #[derive(Clone, Debug)]
 pub(crate) enum Told {
     /// A full map of this revision, with these domains.
     Full(u64, BTreeSet<String>),
     Update(Box<MapUpdate>),
-    /// That it has everything up to this revision.
+    /// A progress message: the watcher has everything up to this revision.
     Progress(u64),
 }
 
-/// Everything one watcher was told, over all its streams.
+/// Everything that one watcher received, over all its streams.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct History {
     pub(crate) told: Vec<Told>,
-    /// As far as it is.
+    /// The newest revision received.
     pub(crate) newest: u64,
-    /// Messages with updates.
+    /// The number of messages that carried updates.
     pub(crate) messages: usize,
 }
 
@@ -45,7 +45,7 @@ impl History {
         }
     }
 
-    /// How often it had to begin anew.
+    /// Returns how often the watcher had to restart from a full map.
     pub(crate) fn relisted(&self) -> usize {
         self.told.iter().filter(|told| matches!(told, Told::Full(..))).count().saturating_sub(1)
     }
@@ -54,7 +54,7 @@ impl History {
         self.told.iter().filter_map(|told| if let Told::Update(update) = told { Some(&**update) } else { None })
     }
 
-    /// The updates between full maps.
+    /// Splits the history into runs, one per full map.
     fn runs(&self) -> Result<Vec<Run<'_>>, String> {
         let mut runs: Vec<Run<'_>> = Vec::new();
         for told in &self.told {
@@ -84,7 +84,7 @@ impl History {
     }
 }
 
-/// What follows one full map.
+/// A full map and the updates that follow it.
 struct Run<'a> {
     first: u64,
     newest: u64,
@@ -92,11 +92,11 @@ struct Run<'a> {
     updates: BTreeMap<u64, &'a MapUpdate>,
 }
 
-/// Whether watchers were told what they may rely on. `acknowledged` are names of domains, each made once, all of them
-/// before the last thing that every watcher was told.
+/// Checks the watchers' histories. `acknowledged` lists domains that were each created once, before the last event that
+/// every watcher received.
 ///
 /// # Errors
-/// A sentence that says who was not.
+/// A description of the first violation.
 pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<(), String> {
     let mut all: Vec<(usize, Run<'_>)> = Vec::new();
     for (n, history) in histories.iter().enumerate() {
@@ -115,7 +115,7 @@ pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<()
         }
         all.extend(runs.into_iter().map(|run| (n, run)));
     }
-    // Where two were told of the same revisions they were told the same, and neither lacks what the other has.
+    // Where two watchers' revision ranges overlap, they must have received identical updates.
     for (n, one) in &all {
         for (m, other) in &all {
             let (from, to) = (one.first.max(other.first), one.newest.min(other.newest));
@@ -127,13 +127,13 @@ pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<()
     Ok(())
 }
 
-/// Whether each watcher was told enough since its last full map that its history can be spoiled. One that had to begin
-/// anew late has little: a test goes on to make changes until this is so.
+/// Returns whether every watcher has enough updates since its last full map to mutate. One that relisted late has few,
+/// so tests keep making changes until this holds.
 pub(crate) fn can_be_spoiled(histories: &[History], acknowledged: &[String]) -> bool {
     (0..histories.len()).all(|victim| !places(histories, acknowledged, victim).is_empty())
 }
 
-/// Where a watcher was told of two neighbours, of which the first made a domain and was told to somebody else too.
+/// Returns the positions of two adjacent updates where the first created a domain and also reached another watcher.
 fn places(good: &[History], acknowledged: &[String], victim: usize) -> Vec<usize> {
     let told_to_others = |revision| {
         let others = good.iter().enumerate().filter(|(n, _)| *n != victim);
@@ -141,7 +141,7 @@ fn places(good: &[History], acknowledged: &[String], victim: usize) -> Vec<usize
     };
     let told = &good[victim].told;
     let Some(last_map) = told.iter().rposition(|told| matches!(told, Told::Full(..))) else { return Vec::new() };
-    // What was not acknowledged may rightly be known to nobody.
+    // It is no error if an unacknowledged change reached no watcher.
     let must_be_told = |update: &MapUpdate| {
         update.domains.iter().any(|domain| acknowledged.contains(&domain.name)) && told_to_others(update.revision)
     };
@@ -151,10 +151,10 @@ fn places(good: &[History], acknowledged: &[String], victim: usize) -> Vec<usize
         .collect()
 }
 
-/// Spoils good histories in each of the ways that matter.
+/// Mutates valid histories in each relevant way and runs the checker on them.
 ///
 /// # Panics
-/// When the checker does not notice.
+/// If the checker misses a mutation.
 pub(crate) fn spoiled_histories_are_found_out(good: &[History], acknowledged: &[String], rng: &mut impl Rng) {
     assert_eq!(check(good, acknowledged), Ok(()));
     let victim = rng.random_range(0..good.len());

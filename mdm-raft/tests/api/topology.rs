@@ -1,4 +1,4 @@
-//! Fault sets, new names, devices, and the plan of a rebalance, through the client port.
+//! Fault sets, renaming, devices and rebalance plans, through the API.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{

@@ -1,4 +1,4 @@
-//! Logins, roles and keys, through the members' real ports.
+//! Logins, roles and API keys, through the MDMs' real ports.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// A client of its own that shows this token.
+    /// Returns a new client that authenticates with `token`.
     async fn with_token(&self, token: &str) -> MdmClient {
         let client = MdmClient::new("a program", self.client.members());
         client.set_token(Some(&token.parse().unwrap())).await;
@@ -77,7 +77,7 @@ async fn a_role_allows_what_the_table_says_on_every_member() {
     let mona = cluster.with_token(&cluster.login_as("mona").await.access_token).await;
     let otto = cluster.with_token(&cluster.login_as("otto").await.access_token).await;
     for _ in 0..6 {
-        // Each time another member: one that does not know the login yet sends the caller on.
+        // Use a different member each time: one that has not applied the login yet redirects the caller.
         let (_, connection) = mona.any_member();
         let answer = AdminClient::new(connection).list_domains(ListRequest { stale: true, ..Default::default() }).await;
         let known =
@@ -87,7 +87,7 @@ async fn a_role_allows_what_the_table_says_on_every_member() {
     list(&mona).await.unwrap();
     assert_eq!(reason(delete_domain(&mona, "d").await), Some(Reason::NotAllowed));
     delete_domain(&otto, "d").await.unwrap();
-    // Keys that sign tokens are no person's.
+    // No user may fetch the keys that sign IO tokens, not even an administrator.
     cluster.create_user("ada", UserRole::Admin).await;
     let ada = cluster.with_token(&cluster.login_as("ada").await.access_token).await;
     let keys = ada.read(PATIENCE, |connection| async move {
@@ -97,7 +97,7 @@ async fn a_role_allows_what_the_table_says_on_every_member() {
     cluster.stop().await;
 }
 
-/// A watch is one answer, which may go on for months.
+/// A watch is a single response that may last for months.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_disabled_watches_no_longer() {
     let cluster = Cluster::start(1).await;
@@ -203,7 +203,7 @@ async fn a_session_is_its_openers_and_a_key_that_is_asked_for_again_is_the_same(
     let ours = SessionsClient::new(connection.clone()).open_client(OpenClientRequest { name: "us".into() }).await;
     let request = Some(RequestId { client_id: ours.unwrap().into_inner().client_id, sequence: 1, low_water: 0 });
 
-    // Whoever logged in cannot act under the name of a session that is not his.
+    // A logged-in user cannot use another user's session.
     let mut borrowed = tonic::Request::new(DeleteRequest { request, name: "d".into() });
     borrowed.metadata_mut().insert("authorization", token.header().parse().unwrap());
     let refused = AdminClient::new(connection.clone()).delete_domain(borrowed).await.unwrap_err();

@@ -1,5 +1,5 @@
-//! What watchers may rely on: every change once and in order whoever leads, a word when they are too slow or too late,
-//! and a leader that does not wait for them.
+//! Map watch guarantees: every change arrives once and in order across leader changes, a slow or outdated watcher gets
+//! an error, and the leader never waits for a watcher.
 
 use std::{
     sync::{
@@ -26,10 +26,10 @@ use crate::{
 };
 
 const LONG: Duration = Duration::from_secs(60);
-/// There may be 1,024.
+/// Just below the cluster's limit of 1,024 domains.
 const MOST_DOMAINS: usize = 1_000;
 
-/// As clients do: a member that has not heard yet of what the watcher has seen is asked again.
+/// Opens a watch, retrying like a real client while the member is behind `from_revision`.
 pub(crate) async fn open_when_there(api: &Endpoint, from_revision: u64) -> Streaming<WatchReply> {
     loop {
         match open(api, from_revision).await {
@@ -47,7 +47,7 @@ async fn open(api: &Endpoint, from_revision: u64) -> Result<Streaming<WatchReply
     MapClient::new(api.channel()).watch(request).await.map(tonic::Response::into_inner)
 }
 
-/// Watches one member, again and again from where it was, until `goal` is told. What it was told so far can be seen.
+/// Watches one member into `history`, resuming after each disconnect, until revision `goal` is reached.
 async fn follow(api: Endpoint, goal: Arc<AtomicU64>, history: Arc<Mutex<History>>) {
     let mut from = 0;
     let newest = || history.lock().unwrap().newest;
@@ -79,7 +79,7 @@ async fn follow(api: Endpoint, goal: Arc<AtomicU64>, history: Arc<Mutex<History>
 }
 
 async fn transfer(cluster: &Cluster) {
-    // Refused when nobody can take over just then; the next round tries again.
+    // The transfer fails if no member can take over right now; the next round retries.
     drop(
         cluster
             .client
@@ -134,7 +134,7 @@ async fn watchers_of_all_members_are_told_the_same_once_and_in_order_while_leade
     for writer in writers {
         made.extend(writer.await.unwrap());
     }
-    // Members that have just started hold few changes, and a watcher that was behind begins anew with a full map.
+    // A freshly started member has few updates in its ring, so a lagging watcher restarts from a full map.
     for n in 0.. {
         if can_be_spoiled(&so_far(), &made) {
             break;
@@ -145,7 +145,7 @@ async fn watchers_of_all_members_are_told_the_same_once_and_in_order_while_leade
         assert!(made.len() < MOST_DOMAINS, "no watcher is told of all these changes");
     }
     goal.store(cluster.status().await.revision - 1, Ordering::Release);
-    // Something after the goal, so that whoever lacks only commands without a change of the map gets there.
+    // Make one more map change, so that watchers pass the goal even if the last commands did not change the map.
     cluster.create_domain("after").await.unwrap();
 
     for watcher in watchers {
@@ -161,7 +161,7 @@ async fn watchers_of_all_members_are_told_the_same_once_and_in_order_while_leade
     Arc::into_inner(cluster).unwrap().stop().await;
 }
 
-/// A client whose windows are so small that a few replies fill them.
+/// Returns a client whose HTTP/2 windows fill up after a few replies.
 async fn narrow(api: &Endpoint) -> MapClient<tonic::transport::Channel> {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{api}")).unwrap();
     MapClient::new(endpoint.initial_stream_window_size(1_024).connect().await.unwrap())
@@ -184,7 +184,7 @@ async fn what_waits_for_a_watcher_comes_in_one_message() {
     assert_eq!(check(&[history.clone()], &made), Ok(()));
     assert_eq!(history.updates().filter(|update| !update.domains.is_empty()).count(), made.len());
 
-    // And who reads all the time gets what comes within a moment together.
+    // A watcher that keeps reading also gets closely spaced updates in one message.
     let begun = history.messages;
     let more: Vec<String> = (0..200).map(|n| format!("e{n}")).collect();
     let writing = async {
@@ -214,7 +214,7 @@ async fn who_does_not_read_is_cut_off_and_told_and_goes_on_without_a_gap() {
     told.take(stalled.message().await.unwrap().unwrap());
     assert!(told.newest > 0);
 
-    // It reads nothing, and nobody waits for it. Enough changes to fill its window and its queue.
+    // The watcher reads nothing, and must not delay writes. Make enough changes to fill its window and its queue.
     let mut slowest = Duration::ZERO;
     for n in 0..CHANGES {
         let began = Instant::now();
@@ -222,7 +222,7 @@ async fn who_does_not_read_is_cut_off_and_told_and_goes_on_without_a_gap() {
         slowest = slowest.max(began.elapsed());
     }
     println!("slowest of {CHANGES} writes beside a stalled watcher: {} ms", slowest.as_millis());
-    // Longer than a stalled stream is kept: only that makes the server let go.
+    // Wait past the stall timeout, after which the MDM closes the stream.
     tokio::time::sleep(Duration::from_secs(7)).await;
     let end = loop {
         match stalled.message().await {
@@ -256,7 +256,7 @@ async fn a_revision_that_is_gone_says_so_and_names_the_oldest_that_is_held() {
     let api = cluster.members.lock().unwrap()[0].api();
     cluster.stop_leader().await;
     cluster.restart(0);
-    // A restarted member holds no updates of before.
+    // A restarted member has no updates from before its restart.
     let gone = loop {
         match open(&api, 1).await {
             Ok(_) => panic!("it cannot have what came after revision 1"),
@@ -270,7 +270,7 @@ async fn a_revision_that_is_gone_says_so_and_names_the_oldest_that_is_held() {
     cluster.stop().await;
 }
 
-/// CPU time of this process's threads, in ms; those whose name begins with `part` or all others.
+/// Returns the CPU time in ms of the threads whose name begins with `part`, or of all other threads if `is` is false.
 fn cpu_ms(part: &str, is: bool) -> u64 {
     let mut ticks = 0;
     for task in std::fs::read_dir("/proc/self/task").unwrap().flatten() {

@@ -1,4 +1,4 @@
-//! Rebuilds as people and programs see them: by themselves, from what happens to servers.
+//! Rebuild jobs as the API shows them, started automatically when servers go down.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
@@ -33,13 +33,13 @@ async fn a_rebuild_begins_with_the_loss_of_a_server_and_knows_what_it_waits_for(
     one.sees(|map| !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.len() == 1)).await;
     let [lost] = rebuilds(&cluster, "p").await.unwrap().try_into().unwrap();
     assert_eq!((lost.state.as_str(), lost.groups_left, lost.copies_left), ("waiting", 8, 8));
-    assert_eq!(lost.waits_for, ["s2 is DOWN; no other fault domain has a device in service for 8 copies"]);
+    assert_eq!(lost.waits_for, ["server s2 is down; no other fault domain has a device in service for 8 replicas"]);
     assert!(lost.why.starts_with("sds s2: ") && lost.opened_revision > 0 && lost.finished_revision == 0, "{lost:?}");
     assert_eq!((lost.bytes_left, lost.eta_ms), (None, None));
     let status = cluster.status().await;
     assert_eq!((status.rebuilds_waiting, status.rebuilds_running, status.rebuild_groups_left), (1, 0, 8));
 
-    // It is back, empty-handed for what was written meanwhile; the primary says how much it copies.
+    // The server returns without the writes that it missed, and the primary reports the resync progress.
     let two = FakeSds::start(&cluster, 2, 2).await;
     two.sees(|map| map.devices.values().all(|device| device.alive)).await;
     one.says.send_modify(|says| says.resync = (64 << 20, 1 << 20));
@@ -50,7 +50,7 @@ async fn a_rebuild_begins_with_the_loss_of_a_server_and_knows_what_it_waits_for(
     }
     assert_eq!((row.id, row.state.as_str(), row.waits_for.len()), (lost.id, "running", 0));
 
-    // Another leader knows the rebuild, and after a beat its pace.
+    // A new leader knows the rebuild at once, and its rate after one heartbeat.
     cluster.stop_leader().await;
     let after = rebuilds(&cluster, "p").await.unwrap().remove(0);
     assert_eq!((after.id, after.groups_left, after.opened_at_ms), (lost.id, 8, lost.opened_at_ms));

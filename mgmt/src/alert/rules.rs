@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use pflex_common::display::state_label;
 use pflex_proto::pb::{PoolFullness, PoolRow, Reason, SdcRow, SdsRow};
 
 use super::{Finding, Severity};
@@ -68,7 +69,7 @@ const FULL_WARNING: u64 = 80;
 const FULL_CRITICAL: u64 = 90;
 /// Hysteresis: an open capacity alert resolves only this many percentage points below its threshold.
 const FULL_SLACK: u64 = 2;
-/// A rebuild that waits this long is stuck: the cluster waits only ten minutes for a lost server to return.
+/// A rebuild that waits this long is stuck: the cluster waits only ten minutes for a server to return.
 const STUCK_MS: u64 = 15 * 60_000;
 const HOUR_MS: u64 = 3_600_000;
 /// Lead time needed to get a certificate signed by an external CA.
@@ -118,9 +119,17 @@ fn certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
     (left_ms <= soon_ms).then(|| {
         let severity = if left_ms <= soon_ms / 4 { Severity::Critical } else { Severity::Warning };
         let text = match left_ms {
-            0 => "its certificate has ended: others refuse it; give it a new one".to_owned(),
-            // Rounded to hours, so that the text does not change at each poll.
-            _ => format!("its certificate ends in {}; give it a new one", duration(left_ms / HOUR_MS * HOUR_MS)),
+            0 => "TLS certificate has expired, so peers reject it; issue a new one with `pflex cluster certify` or \
+                 your own CA"
+                .to_owned(),
+            _ => {
+                // Rounded to hours, so that the text does not change at each poll.
+                let left = match left_ms / HOUR_MS {
+                    0 => "less than an hour".to_owned(),
+                    hours => duration(hours * HOUR_MS),
+                };
+                format!("TLS certificate expires in {left}; renew it with `pflex cluster certify` or your own CA")
+            }
         };
         finding(Rule::Certificate, &one.object, severity, text)
     })
@@ -146,7 +155,7 @@ fn add_reasons(reading: &Reading, found: &mut Vec<Finding>) {
         let said = found.iter().filter(|finding| finding.object == object).count();
         match found.iter_mut().find(|finding| finding.object == object) {
             Some(finding) if reasons.len() > said => {
-                finding.text = format!("{}. The cluster says: {text}", finding.text)
+                finding.text = format!("{}. The cluster also reports: {text}", finding.text)
             }
             Some(_) => {}
             None => {
@@ -167,7 +176,10 @@ fn quorum(reading: &Reading) -> Option<Finding> {
     let majority = voters.len() / 2 + 1;
     // A single-MDM cluster is deliberate and raises no alert.
     (up < voters.len() && up <= majority).then(|| {
-        let text = format!("{up} of {} MDMs answer, and {majority} are needed: start the others", voters.len());
+        let text = format!(
+            "quorum is at risk: {up} of {} MDMs are active and {majority} are needed; start the others",
+            voters.len()
+        );
         finding(Rule::Quorum, "cluster", Severity::Critical, text)
     })
 }
@@ -178,8 +190,11 @@ fn server(row: &SdsRow) -> Option<Finding> {
     if !lost || sds.maintenance_since_ms.is_some() || row.status == "NEVER-SEEN" {
         return None;
     }
+    let state = if sds.alive && row.status == "STALE" { "stale" } else { "down" };
     let why = row.component.as_ref().map(|component| component.why.as_str()).filter(|why| !why.is_empty());
-    let text = why.unwrap_or("it does not answer the leader; its copies are made again on other servers");
+    // A server that is active but kept out of service has a `why` that does not describe a fault.
+    let cause = why.filter(|_| row.status != "ACTIVE").unwrap_or("the MDM leader does not have it in service");
+    let text = format!("server is {state}: {cause}; check its process, host and network");
     Some(finding(Rule::Server, format!("sds {}", sds.name), Severity::Warning, text))
 }
 
@@ -187,7 +202,8 @@ fn client(row: &SdcRow) -> Option<Finding> {
     let sdc = row.sdc.as_ref()?;
     let silent = row.status == "DOWN" || row.status == "STALE";
     (silent && row.volumes > 0).then(|| {
-        let text = format!("it is not heard, and {} volumes are mapped to it", row.volumes);
+        let (state, volumes) = (state_label(&row.status), row.volumes);
+        let text = format!("client is {state} and has {volumes} mapped volumes; check its process, host and network");
         finding(Rule::Client, format!("sdc {}", sdc.name), Severity::Warning, text)
     })
 }
@@ -198,15 +214,23 @@ fn copies(reading: &Reading, row: &PoolRow) -> Option<Finding> {
     let all = pool.pg_count;
     let single = reading.single_copies.get(&pool.id).copied().unwrap_or(0);
     if row.pgs_unavailable > 0 {
-        let text =
-            format!("{} of {all} placement groups have no copy in service: their data waits", row.pgs_unavailable);
+        let text = format!(
+            "{} of {all} placement groups are unavailable: no in-sync replica is in service, so their IO is \
+             blocked; bring back the servers or devices that are down",
+            row.pgs_unavailable
+        );
         Some(finding(Rule::Unavailable, object, Severity::Critical, text))
     } else if single > 0 && pool.copies > 1 {
-        let text =
-            format!("{single} of {all} placement groups have a single copy in sync: one more lost disk loses data");
+        let text = format!(
+            "{single} of {all} placement groups have only one in-sync replica: another disk failure would lose \
+             data; see `pflex why {object}`"
+        );
         Some(finding(Rule::Redundancy, object, Severity::Critical, text))
     } else if row.pgs_degraded > 0 {
-        let text = format!("{} of {all} placement groups have fewer than {} copies", row.pgs_degraded, pool.copies);
+        let text = format!(
+            "{} of {all} placement groups are degraded (fewer than {} replicas in sync)",
+            row.pgs_degraded, pool.copies
+        );
         Some(finding(Rule::Degraded, object, Severity::Warning, text))
     } else {
         None
@@ -231,11 +255,11 @@ fn room(row: &PoolRow, was_open: impl Fn(Rule, &str) -> bool) -> Option<Finding>
         PoolFullness::Filling => Severity::Warning,
         PoolFullness::NearlyFull => Severity::Critical,
         PoolFullness::Full => {
-            let text = "a device of it is full: writes to new places are refused; add disks or delete volumes";
+            let text = "a device is full, so writes that need new space fail; add devices or delete volumes";
             return Some(finding(Rule::NoRoom, object, Severity::Critical, text));
         }
     };
-    Some(finding(Rule::Capacity, object, severity, format!("it is {full} % full; add disks or delete volumes")))
+    Some(finding(Rule::Capacity, object, severity, format!("pool is {full} % full; add devices or delete volumes")))
 }
 
 fn scrub(row: &PoolRow) -> Option<Finding> {
@@ -243,7 +267,7 @@ fn scrub(row: &PoolRow) -> Option<Finding> {
     let bad = scrub.bad_blocks + scrub.mismatches + scrub.unreadable_chunks;
     (bad > 0).then(|| {
         let text = format!(
-            "its last scrub found {} unreadable blocks, {} copies that differ and {} chunks that no copy can read",
+            "the last scrub found {} unreadable blocks, {} replica mismatches and {} chunks that no replica can read",
             scrub.bad_blocks, scrub.mismatches, scrub.unreadable_chunks
         );
         let lost = scrub.mismatches + scrub.unreadable_chunks > 0;
@@ -258,17 +282,20 @@ fn rebuilds(reading: &Reading) -> impl Iterator<Item = Finding> {
     let stuck = rebuilds.filter(|rebuild| rebuild.state_ms > STUCK_MS);
     stuck.map(|rebuild| {
         let waits_for =
-            if rebuild.waits_for.is_empty() { "nothing known".into() } else { rebuild.waits_for.join(", ") };
+            if rebuild.waits_for.is_empty() { "an unknown cause".into() } else { rebuild.waits_for.join(", ") };
         // Rounded to minutes, so that the text does not change at each poll.
         let waited = duration(rebuild.state_ms / 60_000 * 60_000);
-        let text = format!("its rebuild has waited for {waited}, for: {waits_for}");
+        let text = format!("rebuild has been stuck for {waited}: {waits_for}");
         finding(Rule::Rebuild, format!("pool {}", rebuild.pool), Severity::Warning, text)
     })
 }
 
 fn audit(reading: &Reading) -> Option<Finding> {
     (reading.audit_broken_at > 0).then(|| {
-        let text = format!("record {} is not what its link says: somebody changed the past", reading.audit_broken_at);
+        let text = format!(
+            "the token audit log was altered: its hash chain breaks at record {}; see `pflex token audit`",
+            reading.audit_broken_at
+        );
         finding(Rule::Audit, "token audit", Severity::Critical, text)
     })
 }
@@ -309,6 +336,7 @@ mod tests {
         assert_eq!(found(&Reading { servers: vec![sds(true)], ..Reading::default() }), []);
         let lost = Reading { servers: vec![sds(false)], ..Reading::default() };
         assert_eq!(found(&lost), [(Rule::Server, Severity::Warning)]);
+        assert!(findings(&lost, |_, _| false)[0].text.starts_with("server is down: "));
         let mut maintained = sds(false);
         maintained.sds.as_mut().unwrap().maintenance_since_ms = Some(1);
         assert_eq!(found(&Reading { servers: vec![maintained], ..Reading::default() }), [], "that was announced");
@@ -406,7 +434,11 @@ mod tests {
         assert_eq!(found(&reading), [(Rule::Server, Severity::Warning), (Rule::Reason, Severity::Critical)]);
         reading.status.reasons.push(reason("sds s1", "warning"));
         let said = findings(&reading, |_, _| false);
-        assert!(said[0].text.ends_with("The cluster says: x; x"), "a second reason is not lost: {}", said[0].text);
+        assert!(
+            said[0].text.ends_with("The cluster also reports: x; x"),
+            "a second reason is not lost: {}",
+            said[0].text
+        );
         reading.servers[0].sds.as_mut().unwrap().maintenance_since_ms = Some(1);
         assert_eq!(found(&reading), [(Rule::Reason, Severity::Critical)], "what was announced is no alert");
     }

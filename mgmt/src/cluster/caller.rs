@@ -104,10 +104,10 @@ pub(crate) fn explain(error: &MdmError) -> String {
         MdmError::Refused(status) => status.message().to_owned(),
         MdmError::NoLeader { .. } if error.certificate_problem().is_some() => format!("{error}. Nothing was changed"),
         MdmError::NoLeader { .. } => {
-            "no MDM leader answers; a majority of the MDMs must run. Nothing was changed".to_owned()
+            "no MDM leader is reachable; start a majority of the MDMs. Nothing was changed".to_owned()
         }
         MdmError::Unknown { .. } => {
-            "no answer in time: it may have happened or not; look before you try again".to_owned()
+            "the request timed out and may or may not have been applied; check before you retry".to_owned()
         }
     }
 }

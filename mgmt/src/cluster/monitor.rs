@@ -150,7 +150,7 @@ impl Monitor {
                     continue;
                 }
                 Err(_) => {
-                    self.silent(&caller, "the MDMs take too long to answer".to_owned()).await;
+                    self.silent(&caller, "polling the MDMs timed out".to_owned()).await;
                     continue;
                 }
             };
@@ -215,7 +215,7 @@ impl Monitor {
         {
             let mut ledger = self.ledger.lock().await;
             let is_long = now_ms.saturating_sub(since_ms) >= ALERT_AFTER_MS;
-            let text = format!("{why}; nothing can be changed, and what is shown may be old");
+            let text = format!("{why}; no changes are possible, and the console may show outdated data");
             let finding = Finding { rule: Rule::Silent, object: "cluster".into(), severity: Severity::Critical, text };
             let change = if is_long { ledger.find(finding, now_ms) } else { None };
             self.change_view(|view| view.silent = Some((since_ms, why)));
@@ -244,11 +244,11 @@ impl Monitor {
         self.change_view(|view| view.alerts = ledger.open());
         let alerts = changes.iter().map(|change| change.alert().clone()).collect();
         if let Err(error) = self.store.put_alerts(alerts).await {
-            tracing::error!("alerts are not kept: {error}: {:?}", std::error::Error::source(&error));
+            tracing::error!("cannot store alerts: {error}: {:?}", std::error::Error::source(&error));
         }
         for change in changes {
             if self.told.try_send(change).is_err() {
-                tracing::warn!("too many alerts wait to be sent; one is shown in the pages only");
+                tracing::warn!("the notification queue is full; an alert was not sent and appears only in the console");
             }
         }
     }
@@ -275,7 +275,7 @@ impl Monitor {
 
     async fn keep(&self, values: Vec<(Metric, f64)>) {
         if let Err(error) = self.store.put_samples(show::now_ms() / 1_000, values).await {
-            tracing::error!("samples are not kept: {error}: {:?}", std::error::Error::source(&error));
+            tracing::error!("cannot store metric samples: {error}: {:?}", std::error::Error::source(&error));
         }
     }
 }
@@ -284,7 +284,7 @@ impl Monitor {
 fn said(error: &MdmError) -> String {
     match error {
         MdmError::NoLeader { .. } if error.certificate_problem().is_some() => error.to_string(),
-        MdmError::NoLeader { members, .. } => format!("no MDM leader answers among {members}"),
+        MdmError::NoLeader { members, .. } => format!("no MDM leader is reachable among {members}"),
         MdmError::Refused(_) | MdmError::Unknown { .. } => explain(error),
     }
 }

@@ -1,4 +1,4 @@
-//! One request of one user, and the MDM's lists that it is answered from.
+//! The context of one authenticated gateway request, and the MDM queries that handlers use.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -66,7 +66,7 @@ impl Properties {
         self.0.get(&volume.id).is_some_and(|row| row.read_only)
     }
 
-    /// The volume that this one is a snapshot of.
+    /// Returns the id of the volume that this snapshot was taken from.
     pub(super) fn ancestor(&self, volume: &pb::Volume) -> Option<Id> {
         let labelled = self.label(volume.id, label::ANCESTOR).and_then(|number| number.parse().ok());
         Kind::Volume.id_unless_zero(labelled.unwrap_or(volume.snapshot_of))
@@ -121,7 +121,7 @@ impl Call {
         Ok(Properties(rows.into_iter().map(|row| (row.id, row)).collect()))
     }
 
-    /// Sets those of the labels that have a value.
+    /// Sets each label that has a value; the others are left unchanged.
     pub(super) async fn set_labels(&self, id: Id, labels: &[(&str, Option<&str>)]) -> Result<()> {
         let labels = labels.iter().filter_map(|(key, value)| Some(((*key).to_owned(), (*value)?.to_owned()))).collect();
         let request =
@@ -132,7 +132,7 @@ impl Call {
         Ok(())
     }
 
-    /// The first half of the cluster's id.
+    /// Returns the System's id, which is the first half of the cluster id.
     pub(super) async fn system_id(&self) -> Result<Id> {
         let read = || async {
             let first = self.status().await?.cluster_id.first_chunk().copied().map(u64::from_be_bytes);

@@ -14,7 +14,7 @@ use crate::cluster::explain;
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
-/// The `errorCode` of an answer.
+/// The `errorCode` of an error response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Code {
     IllegalSyntax = 0,
@@ -33,7 +33,7 @@ pub(super) struct Error {
     status: StatusCode,
     code: Code,
     message: String,
-    /// Set if the MDM refused it.
+    /// The MDM's error reason, if the MDM rejected the request.
     reason: Option<Reason>,
 }
 
@@ -42,7 +42,7 @@ impl Error {
         Self { status, code: Code::Other, message: message.into(), reason: None }
     }
 
-    /// PowerFlex answers every refusal with status 500.
+    /// Builds a rejection. PowerFlex uses HTTP status 500 for all of them.
     pub(super) fn refused(message: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
@@ -100,7 +100,7 @@ impl From<MdmError> for Error {
     fn from(error: MdmError) -> Self {
         let (message, reason) = (explain(&error), error.reason());
         let status = match reason {
-            // The MDM calls an object by its id only if there is none with that id.
+            // The MDM's message names a volume by id only if that id does not exist.
             Some(Reason::NotFound) if message.starts_with("volume id:") => return Self::not_found(Kind::Volume),
             Some(Reason::NotLoggedIn) => return Self::unauthorized(&message),
             Some(Reason::NotAllowed) => StatusCode::FORBIDDEN,

@@ -1,6 +1,8 @@
-//! Ids as PowerFlex has them, 16 hexadecimal digits: here two for the kind and fourteen for the object's number in the cluster.
+//! PowerFlex object ids: 16 hexadecimal digits, of which two encode the kind and fourteen the object's number in the
+//! cluster.
 //!
-//! Clients store ids, so the digits of a kind never change. The System is the exception: its id is the start of the cluster's.
+//! Clients store ids, so the code of a kind must never change. The System's id is an exception: it is a prefix of the
+//! cluster id.
 
 use std::fmt;
 
@@ -44,7 +46,7 @@ impl Kind {
         Self::SnapshotPolicy,
     ];
 
-    /// The kind of a word in a path, including the short forms that OpenStack uses.
+    /// Parses a type name from a URL path, including the short forms that OpenStack uses.
     pub(super) fn named(word: &str) -> Option<Self> {
         match word {
             "Domain" => Some(Self::ProtectionDomain),
@@ -58,12 +60,12 @@ impl Kind {
         Id { kind: self, number: number.into() }
     }
 
-    /// For the MDM's fields in which 0 means none.
+    /// Converts an MDM field in which 0 means none.
     pub(super) fn id_unless_zero(self, number: impl Into<u64>) -> Option<Id> {
         Some(self.id(number)).filter(|id| id.number != 0)
     }
 
-    /// An id that a client sent for an object of this kind.
+    /// Parses a client-supplied id, which must be of this kind.
     pub(super) fn parse(self, text: &str) -> Result<Id> {
         let raw = u64::from_str_radix(text, 16).ok().filter(|_| !text.starts_with('+'));
         let raw = raw.ok_or_else(|| {
@@ -83,7 +85,7 @@ impl Kind {
         }
     }
 
-    /// The MDM's name for the kind, where objects of it can have labels.
+    /// Returns the MDM's entity kind, which is used to address labels.
     pub(super) const fn entity(self) -> EntityKind {
         match self {
             Self::ProtectionDomain => EntityKind::Domain,
@@ -113,7 +115,7 @@ pub(super) struct Id {
 }
 
 impl Id {
-    /// How a request to the MDM names the object.
+    /// Formats the id as an object reference for MDM requests.
     pub(super) fn reference(self) -> String {
         reference::by_id(self.number)
     }

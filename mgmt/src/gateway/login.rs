@@ -36,7 +36,7 @@ use crate::{
 const MOST_REMEMBERED: usize = 1_024;
 
 pub(super) struct Logins {
-    /// Random, for the digests of passwords.
+    /// Random HMAC key for password digests.
     key: hmac::Key,
     accepted: Mutex<HashMap<String, Accepted>>,
     logged_out: Mutex<LoggedOut>,
@@ -69,7 +69,7 @@ impl Logins {
             }
         };
         let serial = Serial { expires_ms: show::now_ms() + LIFE_MS, nonce: rand::random() };
-        // The session's cookie was thrown away, so no page ever shows this secret.
+        // The session's cookie was discarded, so no page ever shows its CSRF token, which is the signing key here.
         Ok(Token { session: session.hash, serial }.signed(&session.csrf))
     }
 
@@ -110,8 +110,8 @@ impl Logins {
         accepted.addresses.contains(&from).then_some(accepted.session)
     }
 
-    /// The session for a user whom the cluster has just accepted. An earlier one is preferred: the cluster keeps 32 logins of a
-    /// user, and more hosts than that would end one another's.
+    /// Returns the shared session of a user who has just authenticated. An existing session is reused: the cluster
+    /// keeps only 32 logins per user, so more hosts than that would evict one another.
     async fn share(
         &self,
         app: &App,
@@ -141,20 +141,20 @@ impl Logins {
     }
 }
 
-/// The user and the secret of `Authorization`. The secret is a password at login and a token anywhere else.
+/// Parses the user and secret from `Authorization`. The secret is a password at login and a token otherwise.
 pub(super) fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
     let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("Bearer") {
         return Some((String::new(), value.trim().to_owned()));
     }
     let bytes = STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("Basic"))?;
-    // Python's requests encodes them as Latin-1.
+    // Python's `requests` encodes credentials as Latin-1.
     let text =
         String::from_utf8(bytes).unwrap_or_else(|error| error.into_bytes().into_iter().map(char::from).collect());
     text.split_once(':').map(|(user, secret)| (user.to_owned(), secret.to_owned()))
 }
 
-/// Has the cluster check a password.
+/// Logs in to the cluster, which checks the password.
 async fn open(app: &App, credentials: Credentials, from: IpAddr) -> Result<Arc<Session>> {
     let cookie = app.sessions.login(&app.mdm, credentials, from).await.map_err(|error| match error {
         LoginError::Refused(_) | LoginError::NoUsers => Error::unauthorized(&error.to_string()),
@@ -163,7 +163,7 @@ async fn open(app: &App, credentials: Credentials, from: IpAddr) -> Result<Arc<S
     app.sessions.find(&cookie, true).await.ok_or_else(ended)
 }
 
-/// The session with this hash, if the cluster still knows it at this moment.
+/// Returns the session with this hash if the cluster confirms that it is still valid.
 async fn confirmed(app: &App, hash: Option<[u8; 32]>) -> Result<Option<Arc<Session>>> {
     let Some(hash) = hash else { return Ok(None) };
     let Some(session) = app.sessions.find_by_hash(hash, true).await else { return Ok(None) };
@@ -177,7 +177,8 @@ async fn confirmed(app: &App, hash: Option<[u8; 32]>) -> Result<Option<Arc<Sessi
 
 /// Returns a caller for the session's user, valid while the guard is held.
 async fn caller(app: &App, session: &Session) -> std::result::Result<(Caller, OwnedRwLockReadGuard<Tokens>), MdmError> {
-    // Stored without the guard: storing takes the same lock, behind any request that waits to renew the token.
+    // Persist the session without holding the guard: persisting takes the same lock, and would deadlock behind a
+    // request that waits to renew the token.
     let renewed = session.caller(false).await?.2;
     if renewed {
         app.sessions.keep(session).await;
@@ -187,7 +188,7 @@ async fn caller(app: &App, session: &Session) -> std::result::Result<(Caller, Ow
 }
 
 fn ended() -> Error {
-    Error::unauthorized("the token is missing, wrong or has ended; log in again")
+    Error::unauthorized("the token is missing, invalid or expired; log in again")
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -42,12 +42,12 @@ pub(crate) use route::is_gateway_path;
 
 /// Enough for a group of 1,024 snapshots, or the ids of 10,000 volumes.
 const MOST_BODY_BYTES: usize = 256 << 10;
-/// Requests in progress. They outlive their connections, so the limit on those does not bound them.
+/// Maximum requests in flight. Requests outlive their connections, so the connection limit does not bound them.
 const MOST_REQUESTS: usize = 1_024;
 
-/// What the gateway keeps between requests, in memory only.
+/// The gateway's in-memory state.
 pub(crate) struct Gateway {
-    /// What `/api/version` says.
+    /// The version that `/api/version` reports.
     version: String,
     /// The id of the System, once it has been read.
     system_id: OnceCell<id::Id>,
@@ -70,19 +70,21 @@ impl Gateway {
 
 /// Answers a request for a path of [`is_gateway_path`].
 pub(crate) async fn serve(app: Arc<App>, client: Browser, request: Request) -> Response {
-    // In a task of its own, so that a client that hangs up does not stop a change between two of its steps.
+    // Runs in its own task, so that a client disconnect cannot abort a multi-step change halfway.
     let answered = tokio::spawn(answer(app, client, request)).await;
-    answered.unwrap_or_else(|_| Err(Error::refused("The request failed; see the log of the console"))).into_response()
+    answered.unwrap_or_else(|_| Err(Error::refused("The request failed; see the console's log"))).into_response()
 }
 
 async fn answer(app: Arc<App>, client: Browser, request: Request) -> Result<Response> {
     let (head, body) = request.into_parts();
     let body = axum::body::to_bytes(body, MOST_BODY_BYTES).await;
-    let body = body.map_err(|_| Error::malformed(format!("The body is cut off or over {MOST_BODY_BYTES} bytes")))?;
+    let body = body.map_err(|_| {
+        Error::malformed(format!("The body is truncated or larger than {}", crate::show::size(MOST_BODY_BYTES as u64)))
+    })?;
     let Gateway { version, logins, requests, .. } = &app.gateway;
     let _place = requests.try_acquire().map_err(|_| Error::unavailable("Too many requests at once; try again"))?;
     let route = Route::parse(&head.method, head.uri.path())?;
-    // goscaleio sends some GETs with a body, which means nothing.
+    // goscaleio sends a body with some GETs; it is ignored.
     let params = if head.method.is_safe() { Params::default() } else { Params::parse(&body)? };
     let (user, secret) = login::credentials(&head.headers).unwrap_or_default();
     let admit = async || {

@@ -1,5 +1,6 @@
-//! Names. OpenStack's are base64, which pflex does not allow because names are NBD export names too. Such a name is stored as
-//! `b64.` and the name with `+/=` replaced by `-_.`. No two names of the API are stored alike.
+//! Maps PowerFlex names to pflex names. OpenStack's names are base64, which pflex does not allow because names are also
+//! NBD export names. Such a name is stored with the prefix `b64.` and `+/=` replaced by `-_.`. The mapping is
+//! one-to-one.
 
 use pflex_common::registration::{is_legal_name, quoted};
 
@@ -7,7 +8,7 @@ use super::{Error, Result};
 
 const PREFIX: &str = "b64.";
 
-/// The name in the cluster for a name of the API. Snapshots that pflex itself took are called `VOLUME@NAME` in both.
+/// Converts an API name to its cluster name. Snapshots taken by pflex itself are `VOLUME@NAME` in both.
 pub(super) fn stored(name: &str) -> Result<String> {
     let native = || (name.split('@').all(is_legal_name) && shown(name) == name).then(|| name.to_owned());
     encoded(name).or_else(native).ok_or_else(|| {
@@ -19,13 +20,13 @@ pub(super) fn stored(name: &str) -> Result<String> {
     })
 }
 
-/// The name in the API for a name in the cluster.
+/// Converts a cluster name to its API name.
 pub(super) fn shown(name: &str) -> String {
     let decoded = name.strip_prefix(PREFIX).map(|rest| rest.replace('-', "+").replace('_', "/").replace('.', "="));
     decoded.filter(|decoded| encoded(decoded).is_some()).unwrap_or_else(|| name.to_owned())
 }
 
-/// A name that nothing has, for an object whose own name is not known yet.
+/// Returns a unique temporary name, for an object whose final name is not known yet.
 pub(super) fn provisional() -> String {
     format!("unnamed-{:016x}", rand::random::<u64>())
 }

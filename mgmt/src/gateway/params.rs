@@ -23,7 +23,7 @@ pub(super) struct Params {
     read: Mutex<BTreeSet<String>>,
 }
 
-/// A type that a field can have.
+/// A type that can be parsed from a request field.
 pub(super) trait Field: Sized {
     /// Describes the type in error messages.
     const EXPECTED: &'static str;
@@ -44,12 +44,12 @@ impl Params {
         Self { fields, read: Mutex::default() }
     }
 
-    /// Refuses fields, at any depth, that no request has and that must not be ignored.
+    /// Rejects unsupported fields, at any depth, that would be unsafe to ignore.
     pub(super) fn refuse_unsafe_fields(&self) -> Result<()> {
         unsafe_field(&self.fields).map_or(Ok(()), |why| Err(Error::malformed(why)))
     }
 
-    /// After the request: a warning that names the top-level fields that had no effect.
+    /// Returns a warning that names the top-level fields that the handler did not read.
     pub(super) fn ignored(&self) -> Option<String> {
         let read = self.keys_read();
         let ignored = self.fields.iter().filter(|(key, value)| !read.contains(*key) && !value.is_null());
@@ -75,7 +75,7 @@ impl Params {
         self.get(key)?.ok_or_else(|| missing(key))
     }
 
-    /// For `allSdcs` and `allIds`, where empty text means yes.
+    /// Reads a flag such as `allSdcs` or `allIds`, for which an empty string means true.
     pub(super) fn is_set(&self, key: &str) -> bool {
         self.value(key).is_some_and(|value| value.as_str() == Some("") || bool::read(value) == Some(true))
     }
@@ -88,12 +88,12 @@ impl Params {
         self.get::<String>(key)?.map(|text| kind.parse(&text)).transpose()
     }
 
-    /// A name as the cluster stores it.
+    /// Reads a name and converts it to its cluster name.
     pub(super) fn name(&self, key: &str) -> Result<Option<String>> {
         self.get::<String>(key)?.map(|text| name::stored(&text)).transpose()
     }
 
-    /// One of `words`, in any case.
+    /// Reads a value that must be one of `words`, ignoring case.
     pub(super) fn word(&self, key: &str, words: &[&'static str]) -> Result<Option<&'static str>> {
         let Some(text) = self.get::<String>(key)? else { return Ok(None) };
         let word = words.iter().copied().find(|word| word.eq_ignore_ascii_case(&text));
@@ -131,7 +131,7 @@ impl Field for String {
 impl Field for u64 {
     const EXPECTED: &'static str = "a whole number that is not negative";
     fn read(value: &Value) -> Option<Self> {
-        // Python's division makes "16.0" of a size.
+        // Python clients compute sizes by division and send "16.0".
         let text = String::read(value)?;
         text.strip_suffix(".0").unwrap_or(&text).parse().ok()
     }

@@ -1,8 +1,8 @@
 //! Tracks mappings whose revocation is in progress.
 //!
-//! While a storage server is cut off, IO of an unmapped client can pass there for up to 70 s (S20). PowerFlex has no answer for
-//! that, and its clients take a mapping that is not listed for gone. So the old mapping stays listed until that time is over, and a
-//! repeated call joins the wait.
+//! A partitioned storage server may accept IO from an unmapped client for up to 70 s (S20). The PowerFlex API cannot
+//! express that, and its clients assume that an unlisted mapping is revoked. So the old mapping stays listed until the
+//! revocation completes, and a repeated call waits for the same revocation.
 
 use std::{
     collections::BTreeMap,
@@ -30,13 +30,13 @@ const MOST_PENDING: usize = 4_096;
 const LONGEST: Duration = Duration::from_secs(70);
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// By volume and client: the old mapping, and a channel that closes at the end.
+/// By volume and client: the old mapping, and a channel that closes when the revocation completes.
 type Table = BTreeMap<(Id, Id), (Mapping, watch::Sender<()>)>;
 
 #[derive(Clone, Default)]
 pub(super) struct Revocations(Arc<Mutex<Table>>);
 
-/// An entry of the table, until it is dropped.
+/// A guard that removes its table entry when dropped.
 pub(super) struct Pending {
     all: Revocations,
     key: (Id, Id),
@@ -47,7 +47,7 @@ impl Revocations {
     pub(super) fn begin(&self, volume: Id, mapping: Mapping) -> Result<Pending> {
         let (key, mut table) = ((volume, Kind::Sdc.id(mapping.sdc_id)), self.table());
         if table.len() >= MOST_PENDING || table.contains_key(&key) {
-            return Err(Error::unavailable("Other changes of mappings are in progress; try again"));
+            return Err(Error::unavailable("Too many mapping changes are in progress; try again"));
         }
         table.insert(key, (mapping, watch::Sender::new(())));
         Ok(Pending { all: self.clone(), key })
@@ -58,7 +58,7 @@ impl Revocations {
         self.table().range(keys_of(volume)).map(|(_, (mapping, _))| *mapping).collect()
     }
 
-    /// Waits until the revocations that a volume has now are over, but not for longer than clients wait.
+    /// Waits for the volume's current revocations to complete, giving up before the client's own timeout.
     pub(super) async fn wait(&self, volume: Id) -> Result<()> {
         let ends: Vec<_> = self.table().range(keys_of(volume)).map(|(_, (_, end))| end.subscribe()).collect();
         let over = async {
@@ -68,7 +68,8 @@ impl Revocations {
         };
         timeout(PATIENCE.deadline, over).await.map_err(|_| {
             Error::unavailable(
-                "A storage server cannot be reached and may admit IO of the old mapping for up to 70 s; repeat the call",
+                "A storage server is unreachable and may accept IO for the old mapping for up to 70 s; repeat \
+                     the call",
             )
         })
     }

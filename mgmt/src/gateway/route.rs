@@ -1,4 +1,4 @@
-//! What a method and a path ask for.
+//! Parses an HTTP method and path into a gateway route.
 
 use axum::http::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
@@ -9,7 +9,7 @@ use super::{
     id::{Id, Kind},
 };
 
-/// Types of which pflex has nothing. Their lists are empty, so that an inventory of everything succeeds.
+/// PowerFlex types that pflex does not have. Their lists are empty, so that a full inventory succeeds.
 const ABSENT_TYPES: [&str; 8] =
     ["AccelerationPool", "Sdt", "Sdr", "Host", "ReplicationConsistencyGroup", "ReplicationPair", "PeerMdm", "User"];
 
@@ -24,7 +24,7 @@ pub(super) enum Route {
     Change(Change),
 }
 
-/// A request that changes nothing.
+/// A read-only request.
 #[derive(Debug, PartialEq)]
 pub(super) enum Query {
     List(Kind),
@@ -42,11 +42,11 @@ pub(super) enum Query {
     SystemLimits,
 }
 
-/// A request that takes the role operator.
+/// A mutating request, which requires the operator role.
 #[derive(Debug, PartialEq)]
 pub(super) enum Change {
     Create(Kind),
-    /// Without an id it is an action of the System.
+    /// An action on an object, or on the System if there is no id.
     Action(Option<Id>, String),
 }
 
@@ -126,7 +126,7 @@ fn kind(word: &str) -> Result<Kind> {
     Kind::named(word).ok_or_else(|| Error::new(StatusCode::NOT_FOUND, format!("There is no type {}", quoted(word))))
 }
 
-/// `Type::ID`
+/// Parses `Type::ID`.
 fn instance(text: &str) -> Result<Id> {
     let (word, id) = text.split_once("::").unwrap_or((text, ""));
     kind(word)?.parse(id)

@@ -1,7 +1,7 @@
-//! The gateway's tokens. Clients make one for each call and leave many behind, so they are signed instead of stored.
+//! Gateway tokens. Clients create one per call and rarely log out, so tokens are signed rather than stored.
 //!
-//! A token is base64 of: a version byte, the hash of a console session (32 bytes), its expiry in milliseconds since 1970 and a
-//! random number (8 bytes each), and an HMAC of all that under a secret of the session. So it ends with the session at the latest.
+//! A token is base64 of: a version byte, the hash of a console session (32 bytes), the expiry in milliseconds since
+//! 1970 and a nonce (8 bytes each), and an HMAC of these keyed by a session secret. It never outlives its session.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +10,17 @@ use ring::hmac;
 
 pub(super) const LIFE_MS: u64 = 3_600_000;
 const VERSION: u8 = 1;
-/// An hour of 290 logouts a second, in about 30 MiB.
+/// Holds one hour of 290 logouts per second, in about 30 MiB.
 const MOST_LOGGED_OUT: usize = 1 << 20;
 
-/// Tells one token from all others. Ordered by expiry.
+/// Uniquely identifies a token. Ordered by expiry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct Serial {
     pub(super) expires_ms: u64,
     pub(super) nonce: u64,
 }
 
-/// What a token claims.
+/// A token's claims.
 pub(super) struct Token {
     pub(super) session: [u8; 32],
     pub(super) serial: Serial,

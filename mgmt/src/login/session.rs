@@ -114,7 +114,7 @@ impl Session {
             Ok(who) if who.role() != self.role => return false,
             Err(error) if is_logged_out(&error) => return false,
             Ok(_) => {}
-            Err(error) => tracing::debug!("the cluster does not say who {} is: {error}", self.user),
+            Err(error) => tracing::debug!("cannot confirm user {} with the cluster: {error}", self.user),
         }
         *asked = Some(Instant::now());
         true
@@ -180,5 +180,5 @@ pub(super) fn tokens(reply: &LoginReply, known: &str) -> Option<Tokens> {
 
 /// Returns the error for a login reply without a readable token, as another release may send.
 pub(super) fn no_token() -> Status {
-    Status::internal("the cluster opened a login without a token that this console can read")
+    Status::internal("the cluster's login reply has no token that this console can read")
 }

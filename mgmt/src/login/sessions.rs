@@ -58,11 +58,11 @@ pub(crate) enum LoginError {
     Refused(String),
     #[error("this cluster has no users yet; run `pflex up` on its host and open the link that it prints")]
     NoUsers,
-    #[error("too many people log in at once; try again in a moment")]
+    #[error("too many logins are in progress; try again in a moment")]
     Busy,
     #[error("{0}")]
     Unreachable(String),
-    #[error("the console cannot keep the session: {0}")]
+    #[error("the console cannot store the session: {0}")]
     Store(#[from] StoreError),
 }
 
@@ -195,7 +195,7 @@ impl Sessions {
     /// Persists a session. If that fails, the session still works until the console stops.
     pub(crate) async fn keep(&self, session: &Session) {
         if let Err(error) = self.store.put_session(session.row().await).await {
-            tracing::error!("a session is not kept: {error}: {:?}", std::error::Error::source(&error));
+            tracing::error!("cannot store a session: {error}: {:?}", std::error::Error::source(&error));
         }
     }
 
@@ -210,14 +210,14 @@ impl Sessions {
             let caller = caller;
             let request = LogoutRequest { refresh_token: row.refresh_token, user: String::new() };
             if let Err(error) = ask!(caller, UsersClient.logout(request)) {
-                tracing::debug!("the cluster's session ends by itself: {error}");
+                tracing::debug!("logout at the cluster failed; the session will expire: {error}");
             }
         });
     }
 
     async fn forget(&self, session: &Session) {
         if let Err(error) = self.store.delete_session(session.hash).await {
-            tracing::error!("an ended session is still kept: {error}: {:?}", std::error::Error::source(&error));
+            tracing::error!("cannot delete an ended session: {error}: {:?}", std::error::Error::source(&error));
         }
     }
 

@@ -107,7 +107,7 @@ impl FromRequestParts<Arc<App>> for Viewer {
             }
             Ok(None) if is_program => Err(refused(
                 StatusCode::UNAUTHORIZED,
-                "log in, or send a token of the cluster as `Authorization: Bearer`",
+                "log in, or send an API key or login token as `Authorization: Bearer`",
             )),
             Ok(None) if is_live => Err(StatusCode::UNAUTHORIZED.into_response()),
             Ok(None) => {
@@ -116,7 +116,7 @@ impl FromRequestParts<Arc<App>> for Viewer {
             }
             Err(why) if is_program => Err(refused(StatusCode::SERVICE_UNAVAILABLE, &why)),
             Err(why) => {
-                Err(crate::web::layout::failure(StatusCode::SERVICE_UNAVAILABLE, "The cluster does not answer", &why))
+                Err(crate::web::layout::failure(StatusCode::SERVICE_UNAVAILABLE, "The cluster is not responding", &why))
             }
         }
     }

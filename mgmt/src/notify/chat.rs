@@ -73,7 +73,7 @@ impl FromStr for Format {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let format = Self::ALL.into_iter().find(|format| format.name().eq_ignore_ascii_case(text));
-        format.ok_or_else(|| format!("`format` is “{text}”; write one of {}", Self::ALL.map(Self::name).join(", ")))
+        format.ok_or_else(|| format!("`format` must be one of {}, got “{text}”", Self::ALL.map(Self::name).join(", ")))
     }
 }
 

@@ -86,20 +86,21 @@ impl Mail {
         to: &str,
         login: (&str, &str),
     ) -> Result<Self, String> {
-        let address =
-            |text: &str| text.trim().parse::<Address>().map_err(|error| format!("“{text}” is no address: {error}"));
-        let server: Endpoint = server.parse().map_err(|error| format!("the mail server: {error}"))?;
+        let address = |text: &str| {
+            text.trim().parse::<Address>().map_err(|error| format!("“{text}” is not a valid e-mail address: {error}"))
+        };
+        let server: Endpoint = server.parse().map_err(|error| format!("invalid mail server: {error}"))?;
         let to: Vec<_> = to.split(',').filter(|one| !one.trim().is_empty()).map(address).collect::<Result<_, _>>()?;
         if to.is_empty() || to.len() > MOST_RECIPIENTS {
-            return Err(format!("give 1 to {MOST_RECIPIENTS} recipients, with commas between them"));
+            return Err(format!("give 1 to {MOST_RECIPIENTS} recipients, separated by commas"));
         }
         let login = match login {
             ("", "") => None,
-            ("", _) | (_, "") => return Err("give the name and the password at the mail server, or neither".to_owned()),
+            ("", _) | (_, "") => return Err("give both the SMTP user name and the password, or neither".to_owned()),
             (user, password) => Some(Login { user: user.to_owned(), password: password.to_owned() }),
         };
         if login.is_some() && encryption == Encryption::None && !server.is_local() {
-            return Err("without encryption the password would cross the network as it is; choose TLS".to_owned());
+            return Err("the SMTP password would be sent unencrypted; choose STARTTLS or TLS".to_owned());
         }
         Ok(Self { server, encryption, from: address(from)?, to, login, ehlo_name: None })
     }
@@ -114,7 +115,7 @@ impl Mail {
 
     /// Serialises the settings, with the password, for the database, which only its owner can read.
     pub(crate) fn to_setting(&self) -> String {
-        serde_json::to_string(self).expect("its types are those of JSON")
+        serde_json::to_string(self).expect("the settings serialize to JSON")
     }
 
     pub(crate) fn of_setting(setting: &str) -> Option<Self> {
@@ -223,11 +224,11 @@ pub(super) async fn send(
         may_pass |= failure.may_pass;
     }
     if reasons.is_empty() {
-        return Ok(format!("The mail server took the message for {}.", mail.to()));
+        return Ok(format!("The mail server accepted the message for {}.", mail.to()));
     }
     let said = |(why, to): (&str, BTreeSet<String>)| format!("for {}: {why}", Vec::from_iter(to).join(", "));
     let why = reasons.into_iter().map(said).collect::<Vec<_>>().join("; ");
-    Err(Failure { why: format!("the mail server {} did not take the message {why}", mail.server), may_pass })
+    Err(Failure { why: format!("the mail server {} did not accept the message {why}", mail.server), may_pass })
 }
 
 async fn send_to(
@@ -242,7 +243,7 @@ async fn send_to(
     match tokio::time::timeout(whole, transport.send(message)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(Failure { why: causes(&error), may_pass: !error.is_permanent() }),
-        Err(_) => Err(Failure { why: "it took too long".to_owned(), may_pass: true }),
+        Err(_) => Err(Failure { why: "timed out".to_owned(), may_pass: true }),
     }
 }
 
@@ -439,7 +440,7 @@ mod tests {
         }
         let with_password =
             |server, encryption| Mail::parse(server, encryption, "p@example.org", "a@example.org", ("me", "secret"));
-        assert!(with_password("mail.example.org:25", Encryption::None).unwrap_err().contains("as it is"));
+        assert!(with_password("mail.example.org:25", Encryption::None).unwrap_err().contains("unencrypted"));
         assert!(with_password("localhost:25", Encryption::None).is_ok());
         let kept = with_password("mail.example.org:465", Encryption::Tls).unwrap();
         assert!(!format!("{kept:?}").contains("secret"), "no log has it");

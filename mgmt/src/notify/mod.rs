@@ -69,7 +69,7 @@ struct Failure {
 /// Why a test notification failed.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum TestError {
-    #[error("no {0} is set; set one first")]
+    #[error("no {0} is configured; configure one first")]
     NotSet(&'static str),
     #[error("{0}")]
     Failed(String),
@@ -180,7 +180,10 @@ impl Notifier {
                 let news = News { console: Arc::clone(&console), event, alert: Some(alert) };
                 for (way, queue) in [(Way::Webhook, &hook), (Way::Email, &mail)] {
                     if queue.try_send(news.clone()).is_err() {
-                        tracing::warn!("too many alerts wait for the {}; one is shown in the pages only", way.word());
+                        tracing::warn!(
+                            "the {} queue is full; an alert was not sent and appears only in the console",
+                            way.word()
+                        );
                     }
                 }
             }
@@ -210,7 +213,7 @@ impl Notifier {
             match pause_s.filter(|_| failure.may_pass) {
                 Some(pause_s) => sleep(Duration::from_secs(pause_s)).await,
                 None => {
-                    tracing::warn!("not everybody was told of an alert: {}", failure.why);
+                    tracing::warn!("an alert notification was not delivered to all recipients: {}", failure.why);
                     return;
                 }
             }
@@ -233,8 +236,10 @@ impl Notifier {
         match way {
             Way::Webhook => webhook::post(&self.hook, setting, self.webhook_format().await, news).await,
             Way::Email => {
-                let damaged =
-                    || Failure { why: "the setting for e-mail is damaged; set it anew".into(), may_pass: false };
+                let damaged = || Failure {
+                    why: "the stored e-mail settings are corrupt; set them again with `pflex alert email`".into(),
+                    may_pass: false,
+                };
                 let mail = Mail::of_setting(setting).ok_or_else(damaged)?;
                 email::send(&mail, &http::authorities(), news, outcomes).await
             }
@@ -243,7 +248,7 @@ impl Notifier {
 
     async fn setting(&self, way: Way) -> Option<String> {
         let setting = self.store.setting(way.setting()).await.unwrap_or_else(|error| {
-            tracing::error!("a setting cannot be read: {error}: {:?}", std::error::Error::source(&error));
+            tracing::error!("cannot read a notification setting: {error}: {:?}", std::error::Error::source(&error));
             None
         });
         setting.filter(|setting| !setting.is_empty())

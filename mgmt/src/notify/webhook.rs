@@ -39,8 +39,8 @@ pub(super) async fn post(agent: &Agent, url: &str, format: Option<Format>, news:
         Ok(answer) => {
             let status = answer.status();
             let what_to_do = match status.as_u16() {
-                300..400 => ": set the address that it leads to".to_owned(),
-                400 | 422 => format!(": it may want another format than `{}`", format.name()),
+                300..400 => ": redirects are not followed; configure the final URL".to_owned(),
+                400 | 422 => format!(": it may expect a format other than `{}`", format.name()),
                 _ => String::new(),
             };
             // Only server errors, timeouts and rate limits are worth a retry.
@@ -101,7 +101,7 @@ mod tests {
         let body: Value = serde_json::from_str(&second).unwrap();
         assert_eq!((&body["event"], &body["alert"]["object"]), (&json!("raised"), &json!("sds s1")));
         assert!(notifier.test(Way::Webhook).await.unwrap().contains("204"));
-        assert!(notifier.test(Way::Webhook).await.unwrap_err().to_string().contains("leads to"));
+        assert!(notifier.test(Way::Webhook).await.unwrap_err().to_string().contains("the final URL"));
     }
 
     #[tokio::test]
@@ -142,7 +142,7 @@ mod tests {
         }
         notifier.set_webhook(&url, None).await.unwrap();
         let refused = notifier.test(Way::Webhook).await.unwrap_err().to_string();
-        assert!(refused.ends_with("another format than `json`"), "{refused}");
+        assert!(refused.ends_with("a format other than `json`"), "{refused}");
     }
 
     #[tokio::test]

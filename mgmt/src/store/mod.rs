@@ -32,7 +32,7 @@ const MIGRATIONS: &[M<'_>] = &[M::up(include_str!("schema_1.sql"))];
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Creating the directory or file, or setting its permissions, failed.
-    #[error("cannot make {path}")]
+    #[error("cannot create {path}")]
     File {
         /// The database file.
         path: PathBuf,
@@ -41,10 +41,13 @@ pub enum StoreError {
         source: io::Error,
     },
     /// SQLite returned an error.
-    #[error("the console's database fails; if it is damaged, move `mgmt.db` away, and a new one is made")]
+    #[error(
+        "the console's database failed; if `mgmt.db` is corrupt, move it away and restart the console to create a \
+         new one"
+    )]
     Sql(#[from] rusqlite::Error),
     /// Schema migration failed; the file may be from a newer release.
-    #[error("cannot bring the console's database up to date")]
+    #[error("cannot migrate the console's database")]
     Migration(#[from] rusqlite_migration::Error),
 }
 

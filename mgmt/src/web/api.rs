@@ -56,7 +56,7 @@ pub(super) async fn list(
             let kind = "text/csv; charset=utf-8".to_owned();
             ([(header::CONTENT_TYPE, kind), (header::CONTENT_DISPOSITION, name)], table.csv()).into_response()
         }
-        _ => refused(StatusCode::BAD_REQUEST, "`format` is `json` or `csv`"),
+        _ => refused(StatusCode::BAD_REQUEST, "`format` must be `json` or `csv`"),
     };
     if let Some(warning) = &table.warning {
         unknown::warn(&mut response, warning);
@@ -134,7 +134,7 @@ pub(super) async fn samples(
     };
     let Some(metric) = Metric::ALL.into_iter().find(|metric| metric.name() == asked.metric) else {
         let names = Metric::ALL.map(Metric::name).join(", ");
-        return refused(StatusCode::BAD_REQUEST, &format!("`metric` is one of {names}"));
+        return refused(StatusCode::BAD_REQUEST, &format!("`metric` must be one of {names}"));
     };
     let range_s = asked.range_s.unwrap_or(3_600);
     let (tier, now_s) = (tier_for(range_s), show::now_ms() / 1_000);

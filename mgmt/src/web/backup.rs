@@ -30,7 +30,7 @@ pub(super) fn offer() -> Markup {
     html! {
         p {
             a href=(PATH) download { "Download a backup" }
-            " " span.hint { "All that the MDMs know, without secrets and without data of volumes. " code { "pflex cluster restore" } " takes it." }
+            " " span.hint { "Cluster metadata, without secrets or volume data. Restore it with " code { "pflex cluster restore" } "." }
         }
     }
 }

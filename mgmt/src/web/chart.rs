@@ -52,7 +52,7 @@ impl Chart {
                         path class={ "line-" (index) } d=(self.path(line, top)) {}
                     }
                 }
-                p.scale { span { "peak " ((self.unit)(peak)) } span { (crate::show::duration(self.length_s() * 1_000)) " until now" } }
+                p.scale { span { "peak " ((self.unit)(peak)) } span { "last " (crate::show::duration(self.length_s() * 1_000)) } }
             }
         }
     }

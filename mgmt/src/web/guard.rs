@@ -102,7 +102,7 @@ impl FromRequestParts<Arc<App>> for Browser {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Infallible> {
         let ConnectInfo(neighbour) =
-            parts.extensions.get::<ConnectInfo<Neighbour>>().expect("the server is made with `Neighbour`");
+            parts.extensions.get::<ConnectInfo<Neighbour>>().expect("the server is built with connect info");
         Ok(Self::of(neighbour, app.tls_proxy, &parts.headers))
     }
 }
@@ -135,7 +135,7 @@ impl Listener for Connections {
                     return (stream, browser);
                 }
                 // The listener pauses by itself after an error.
-                Some(Err(error)) => tracing::debug!("a connection was not taken: {error}"),
+                Some(Err(error)) => tracing::debug!("cannot accept a connection: {error}"),
                 None => std::future::pending().await,
             }
         }

@@ -26,7 +26,7 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
         html! { a href=(href) aria-current=[(page.at == href).then_some("page")] { (title) } }
     };
     let body = html! {
-        a.skip href="#main" { "Skip to the page" }
+        a.skip href="#main" { "Skip to content" }
         header {
             a.brand href="/" { "pflex" }
             nav aria-label="Pages" {
@@ -46,8 +46,8 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
             }
         }
         // The overview has its own, larger health display.
-        @if page.at != "/" { section #verdict .verdict-line data-live aria-label="State of the cluster" { (verdict_line(&view)) } }
-        p #unheard .notice.bad role="alert" hidden { "The console does not answer; what you see may be old." }
+        @if page.at != "/" { section #verdict .verdict-line data-live aria-label="Cluster health" { (verdict_line(&view)) } }
+        p #unheard .notice.bad role="alert" hidden { "The console is not responding; this page may be out of date." }
         main #main tabindex="-1" {
             @if let Some(notice) = notice {
                 p.notice role="status" { (notice.text) }
@@ -64,15 +64,15 @@ fn verdict_line(view: &View) -> Markup {
     let health = view.reading.as_ref().map_or("", |reading| reading.health());
     html! {
         @if let Some((since_ms, why)) = &view.silent {
-            span.state.bad { "silent" }
+            span.state.bad { "not responding" }
             " The cluster has not answered for " (show::duration(show::now_ms().saturating_sub(*since_ms))) ": " (why) "."
         } @else if health.is_empty() {
-            span.state.quiet { "waiting" } " The first answer of the cluster is on its way."
+            span.state.quiet { "waiting" } " Connecting to the cluster."
         } @else {
             span class={ "state " (super::table::Tone::of(health).class()) } { (health) }
             @match view.alerts.first() {
                 Some(alert) => { " " (alert.finding.object) ": " (alert.finding.text) },
-                None => " Nothing needs you.",
+                None => " No open alerts.",
             }
         }
     }

@@ -198,7 +198,7 @@ impl List {
                 ("mapped_to", "Mapped to"),
                 ("created_at", "Created"),
                 ("allocated_bytes", "Allocated"),
-                ("reclaimable_bytes", "Deleting frees"),
+                ("reclaimable_bytes", "Reclaimable"),
             ],
             Self::Pools => &[
                 ("name", "Name"),
@@ -206,17 +206,17 @@ impl List {
                 ("used_bytes", "Used"),
                 ("provisioned_bytes", "Provisioned"),
                 ("copies", "Copies"),
-                ("placement_groups", "Groups"),
+                ("placement_groups", "PGs"),
                 ("capacity_bytes", "Capacity"),
-                ("writable_bytes", "Left"),
+                ("writable_bytes", "Available"),
             ],
             Self::Servers => &[
                 ("name", "Name"),
                 ("state", "State"),
                 ("devices", "Devices"),
-                ("leads", "Leads groups"),
-                ("in_sync", "In-sync copies"),
-                ("joining", "Copies being filled"),
+                ("leads", "Primary PGs"),
+                ("in_sync", "In-sync replicas"),
+                ("joining", "Resyncing replicas"),
                 ("address", "Address"),
                 ("version", "Version"),
             ],
@@ -227,7 +227,7 @@ impl List {
                 ("pool", "Pool"),
                 ("capacity_bytes", "Capacity"),
                 ("path", "Path"),
-                ("remark", "Remark"),
+                ("remark", "Details"),
             ],
             Self::Clients => &[
                 ("name", "Name"),
@@ -244,19 +244,19 @@ impl List {
                 ("pool", "Pool"),
                 ("kind", "Kind"),
                 ("state", "State"),
-                ("groups_done", "Groups done"),
-                ("groups_left", "Groups left"),
-                ("bytes_per_second", "Per second"),
-                ("eta", "Ends in"),
+                ("groups_done", "PGs done"),
+                ("groups_left", "PGs left"),
+                ("bytes_per_second", "Bytes per second"),
+                ("eta", "Time left"),
                 ("started_at", "Started"),
-                ("remark", "Remark"),
+                ("remark", "Details"),
             ],
             Self::Alerts => &[
                 ("id", "Alert"),
                 ("state", "State"),
                 ("severity", "Severity"),
                 ("object", "Object"),
-                ("text", "What"),
+                ("text", "Message"),
                 ("rule", "Rule"),
                 ("raised_at", "Raised"),
                 ("resolved_at", "Resolved"),
@@ -274,17 +274,17 @@ impl List {
             Self::Keys => &[
                 ("name", "Name"),
                 ("role", "Role"),
-                ("user", "Made by"),
+                ("user", "Created by"),
                 ("valid_for", "Valid for"),
                 ("created_at", "Created"),
             ],
             Self::Groups => &[
-                ("id", "Group"),
+                ("id", "PG"),
                 ("state", "State"),
                 ("pool", "Pool"),
-                ("primary_device", "Led by"),
+                ("primary_device", "Primary"),
                 ("in_sync", "In sync"),
-                ("copies", "Copies belong on"),
+                ("copies", "Replicas"),
             ],
             Self::Mappings => &[
                 ("volume", "Volume"),
@@ -294,27 +294,29 @@ impl List {
                 ("bandwidth_limit", "Bytes per second"),
             ],
             Self::Schedules => schedules::COLUMNS,
-            Self::Limits => &[("name", "Limit of"), ("used", "Used"), ("limit", "Limit"), ("object", "Fullest")],
+            Self::Limits => {
+                &[("name", "Resource"), ("used", "Used"), ("limit", "Limit"), ("object", "Closest to the limit")]
+            }
             Self::Tokens => &[
                 ("id", "Token"),
                 ("state", "State"),
                 ("client", "Client"),
-                ("volume_id", "Volume number"),
-                ("remaining_ms", "Ends in"),
+                ("volume_id", "Volume id"),
+                ("remaining_ms", "Expires in"),
                 ("reads", "Reads"),
                 ("writes", "Writes"),
                 ("read_bytes", "Read"),
                 ("written_bytes", "Written"),
             ],
             Self::RefusedTokens => &[
-                ("client", "Client, as it says"),
+                ("client", "Claimed client"),
                 ("address", "Address"),
                 ("forged", "Forged"),
                 ("replayed", "Replayed"),
-                ("foreign", "Of another cluster"),
+                ("foreign", "Wrong cluster"),
                 ("expired", "Expired"),
                 ("revoked", "Revoked"),
-                ("since_last_ms", "Last one ago"),
+                ("since_last_ms", "Time since last"),
             ],
             Self::Events => &[
                 ("at", "When"),
@@ -378,7 +380,7 @@ impl List {
             Self::Alerts => match app.store.alerts(MOST_ALERTS).await {
                 Ok(alerts) => alerts.iter().map(of_alert).collect(),
                 Err(error) => {
-                    tracing::error!("alerts cannot be read: {error}: {:?}", std::error::Error::source(&error));
+                    tracing::error!("cannot read alerts: {error}: {:?}", std::error::Error::source(&error));
                     view.alerts.iter().map(of_alert).collect()
                 }
             },

@@ -28,7 +28,7 @@ pub(super) async fn follow(State(app): State<Arc<App>>, viewer: Viewer) -> Respo
     // The stream lives longer than the token.
     drop(viewer);
     let Ok(place) = Arc::clone(&app.followers).try_acquire_owned() else {
-        return (StatusCode::SERVICE_UNAVAILABLE, "too many pages follow the cluster").into_response();
+        return (StatusCode::SERVICE_UNAVAILABLE, "too many live-update streams are open").into_response();
     };
     let views = app.monitor.follow();
     let until = tokio::time::Instant::now() + LONGEST;

@@ -46,8 +46,8 @@ pub(super) async fn login(
     if !is_of_this_site(&headers) {
         return super::layout::failure(
             StatusCode::FORBIDDEN,
-            "Not from here",
-            "Another site sent this login. Open the console itself.",
+            "Cross-site request refused",
+            "This login came from another site. Open the console directly.",
         );
     }
     enter(&app, browser, asked).await
@@ -88,7 +88,11 @@ pub(super) async fn logout(
     Form(proof): Form<Proof>,
 ) -> Response {
     if !viewer.asked_for_it(&proof.csrf) {
-        return super::layout::failure(StatusCode::FORBIDDEN, "Not from here", "Another site asked for this logout.");
+        return super::layout::failure(
+            StatusCode::FORBIDDEN,
+            "Cross-site request refused",
+            "This logout came from another site.",
+        );
     }
     let session = viewer.session.clone();
     drop(viewer);

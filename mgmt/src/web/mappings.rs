@@ -17,8 +17,8 @@ const MOST_ROWS: usize = 500;
 /// Renders the mappings of a volume or client; `None` for other kinds of object.
 pub(super) async fn of(list: List, name: &str, viewer: &Viewer, known: &Reading) -> Option<Result<Markup, MdmError>> {
     let (title, wanted) = match list {
-        List::Volumes => ("Clients that have it", name),
-        List::Clients => ("Volumes that it has", ""),
+        List::Volumes => ("Mapped to clients", name),
+        List::Clients => ("Mapped volumes", ""),
         _ => return None,
     };
     let request = ListRequest { stale: false, name: wanted.to_owned() };
@@ -37,7 +37,7 @@ pub(super) async fn of(list: List, name: &str, viewer: &Viewer, known: &Reading)
     };
     Some(Ok(html! {
         h2 { (title) }
-        @if rows.is_empty() { p.hint { "There are none." } } @else {
+        @if rows.is_empty() { p.hint { "No mappings." } } @else {
             div.scroll tabindex="0" role="region" aria-label=(title) { table {
                 thead { tr { th scope="col" { "Name" } th scope="col" { "Access" } th scope="col" { "Limits" } } }
                 tbody { @for (name, mapping) in rows.iter().take(MOST_ROWS) {
@@ -54,7 +54,7 @@ pub(super) fn link(list: List, name: &str) -> Markup {
 }
 
 fn access(mapping: &Mapping) -> &'static str {
-    if mapping.access() == Access::ReadOnly { "read only" } else { "read and write" }
+    if mapping.access() == Access::ReadOnly { "read-only" } else { "read-write" }
 }
 
 fn limits(mapping: &Mapping) -> String {

@@ -89,9 +89,9 @@ async fn other(State(app): State<Arc<App>>, client: Browser, request: Request) -
     if gateway::is_gateway_path(path) {
         gateway::serve(app, client, request).await
     } else if path.starts_with("/api/") {
-        api::refused(StatusCode::NOT_FOUND, "there is no such address; see /api/v1/openapi.json")
+        api::refused(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json")
     } else {
-        layout::failure(StatusCode::NOT_FOUND, "There is no such page", "The address leads nowhere.")
+        layout::failure(StatusCode::NOT_FOUND, "Page not found", "The console has no page at this address.")
     }
 }
 

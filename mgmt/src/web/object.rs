@@ -41,11 +41,7 @@ pub(super) async fn object(
         Err(error) => return failed(&error),
     };
     let Some(row) = table.rows.first() else {
-        return layout::failure(
-            StatusCode::NOT_FOUND,
-            "There is no such thing",
-            &format!("no {noun} is called “{name}”"),
-        );
+        return layout::failure(StatusCode::NOT_FOUND, "Not found", &format!("{noun} “{name}” does not exist"));
     };
     let object = format!("{noun} {name}");
     let events = ListEventsRequest { object: object.clone(), limit: EVENTS, ..Default::default() };
@@ -65,9 +61,9 @@ pub(super) async fn object(
         (forms(Place::Object(list), &name, &viewer, &known, &Typed::new(), &choices))
         @if let Some(mappings) = mappings { section #mappings data-live { (or_why(mappings)) } }
         @if let Some(found) = snapshots { section #snapshots data-live { (or_why(found.map(snapshots::table))) } }
-        h2 { "Why it is so" }
+        h2 { "Health details" }
         section #why data-live { (or_why(explained(&viewer, &object).await)) }
-        h2 { "What happened" }
+        h2 { "Recent events" }
         section #events data-live { (or_why(events)) }
     };
     layout::page(&app, &viewer, Page { title: &name, at: list.path(), body })

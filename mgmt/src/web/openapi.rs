@@ -9,11 +9,11 @@ use super::{
 
 /// Addresses that are in no table: path, what it gives, and the names of its parameters.
 const OTHERS: [(&str, &str, &[&str]); 7] = [
-    ("/api/v1/status", "The verdict about the cluster, with its reasons", &[]),
-    ("/api/v1/samples", "What one metric was over time", &["metric", "range_s"]),
-    ("/api/v1/why", "Why an object is as it is", &["object"]),
-    ("/api/v1/volumes/busiest", "The volumes with the most traffic now, with the client of each", &[]),
-    ("/api/v1/tokens/audit", "Whether anybody changed the record of tokens; `broken_at` is 0 if not", &[]),
+    ("/api/v1/status", "Cluster health and its reasons", &[]),
+    ("/api/v1/samples", "The history of one metric", &["metric", "range_s"]),
+    ("/api/v1/why", "An explanation of an object's state", &["object"]),
+    ("/api/v1/volumes/busiest", "The volumes with the most traffic now, and their clients", &[]),
+    ("/api/v1/tokens/audit", "Verification of the token audit log's hash chain; `broken_at` is 0 if it is intact", &[]),
     (super::backup::PATH, "A backup of the cluster's metadata, as a file", &[]),
     ("/api/v1/openapi.json", "This document", &[]),
 ];
@@ -50,8 +50,8 @@ pub(super) fn document() -> Value {
             "description": action.what,
             "requestBody": {"required": true, "content": {"application/json": {"schema": body}}},
             "responses": {
-                "200": {"description": "It was done; `done` says what, and `warnings`, if present, lists risks and ignored fields."},
-                "default": {"description": "It was not done; `error` says why."},
+                "200": {"description": "Success. `done` describes the result; `warnings`, if present, lists risks and ignored fields."},
+                "default": {"description": "Failure. `error` gives the reason."},
             },
         });
         paths.insert(format!("/api/v1/{}", action.path), json!({"post": post}));
@@ -71,8 +71,8 @@ fn get(what: &str, parameters: &[&str]) -> Value {
         "summary": what,
         "parameters": parameters.iter().map(parameter).collect::<Vec<_>>(),
         "responses": {
-            "200": {"description": "The answer."},
-            "default": {"description": "There is none; `error` says why."},
+            "200": {"description": "Success."},
+            "default": {"description": "Failure. `error` gives the reason."},
         },
     })
 }

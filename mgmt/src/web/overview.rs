@@ -51,22 +51,22 @@ pub(super) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
     let body = html! {
         h1.hidden { "Overview" }
         @match &view.reading {
-            None => p { "The cluster has not answered yet. This page shows it as soon as it does." },
+            None => p { "The cluster has not answered yet. This page updates as soon as it does." },
             Some(reading) => {
                 section #answer data-live { (answer(reading, &view)) }
                 section #open-alerts data-live aria-label="Alerts" { (alert_cards(&view.alerts, &viewer)) }
                 section #figures data-live { (facts(reading, &view, &trend)) }
-                div.head { h2 { "Requests of applications" } nav.ranges aria-label="Range of the charts" {
+                div.head { h2 { "Application IO" } nav.ranges aria-label="Chart time range" {
                     @for (seconds, word) in RANGES {
                         a href={ "/?range=" (encoded(word)) } aria-current=[(seconds == range_s).then_some("true")] { (word) }
                     }
                 } }
                 section #charts .charts data-live { (charts) }
                 div.columns {
-                    section { h2 { "Where data is" } div #map data-live { (places::drawn(reading, &view.measured.fill)) } }
+                    section { h2 { "Topology" } div #map data-live { (places::drawn(reading, &view.measured.fill)) } }
                     section { h2 { "Busiest volumes" } div #busiest data-live { (busiest(&view)) } }
                 }
-                h2 { "Last events" }
+                h2 { "Recent events" }
                 section #events data-live { (event_list(&reading.events)) }
             }
         }
@@ -77,17 +77,17 @@ pub(super) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
 /// Renders the health summary, with the reasons that the alerts below it do not cover.
 fn answer(reading: &Reading, view: &View) -> Markup {
     let (tone, said) = match (view.silent.is_some(), reading.health()) {
-        (true, _) => (Tone::Bad, "The cluster is silent. This is what it said last."),
+        (true, _) => (Tone::Bad, "The cluster is not responding. This is its last known state."),
         (false, "ok") => (Tone::Good, "All data is safe."),
-        (false, _) if reading.status.pgs_unavailable > 0 => (Tone::Bad, "Some data cannot be reached."),
+        (false, _) if reading.status.pgs_unavailable > 0 => (Tone::Bad, "Some data is unavailable."),
         (false, _) if view.alerts.iter().any(|alert| alert.finding.rule == Rule::Redundancy) => {
-            (Tone::Bad, "All data is there, and one more lost disk would lose some of it.")
+            (Tone::Bad, "All data is available, but another disk failure would lose data.")
         }
         (false, _) if reading.status.pgs_degraded > 0 => {
-            (Tone::Warning, "All data is there, with fewer copies than it should have.")
+            (Tone::Warning, "All data is available, with reduced redundancy.")
         }
-        (false, "degraded") => (Tone::Warning, "All data is safe, and something needs you."),
-        (false, _) => (Tone::Bad, "Something is badly wrong."),
+        (false, "degraded") => (Tone::Warning, "All data is safe, but there are warnings."),
+        (false, _) => (Tone::Bad, "The cluster has a critical problem."),
     };
     let is_alert = |object: &str| view.alerts.iter().any(|alert| alert.finding.object == object);
     let reasons = reading.status.reasons.iter().filter(|reason| !is_alert(&reason.object));
@@ -117,19 +117,19 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
         dl.facts {
             div {
                 dt { "Quorum" }
-                dd { (up) " of " (status.members.len()) " MDMs answer" }
+                dd { (up) " of " (status.members.len()) " MDMs active" }
                 dd.hint {
-                    @if status.leader > 0 { "MDM " (status.leader) " leads term " (status.term) } @else { "no leader is known" }
-                    @if lag > LAG_TO_SAY { ", the furthest behind lacks " (lag) " entries" }
+                    @if status.leader > 0 { "MDM " (status.leader) " is the leader, term " (status.term) } @else { "no known leader" }
+                    @if lag > LAG_TO_SAY { ", the slowest follower is " (lag) " log entries behind" }
                 }
             }
             div {
                 dt { "Capacity" }
                 dd { (bar(status.used_bytes, status.capacity_bytes)) " " (show::percent(status.used_bytes, status.capacity_bytes)) " % used" }
                 dd.hint {
-                    (show::size(status.used_bytes)) " of " (show::size(status.capacity_bytes)) ", without the reserve for lost disks"
+                    (show::size(status.used_bytes)) " of " (show::size(status.capacity_bytes)) ", excluding spare capacity"
                     @if let Some(left) = status.writable_bytes { "; " (show::size(left)) " left" }
-                    @if let Some(seconds) = full_in { "; full in " (show::duration(seconds * 1_000)) " if it goes on so" }
+                    @if let Some(seconds) = full_in { "; full in " (show::duration(seconds * 1_000)) " at the current rate" }
                 }
             }
             div {
@@ -137,16 +137,16 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
                 @for rebuild in reading.rebuilds.iter().take(3) {
                     @let all = rebuild.groups_done + rebuild.groups_left;
                     dd {
-                        progress max=(all.max(1)) value=(rebuild.groups_done) aria-label="groups done" {}
-                        " " a href="/rebuilds" { (rebuild.pool) } ": " (rebuild.kind) " " (rebuild.state) ", " (rebuild.groups_done) " of " (all) " groups"
+                        progress max=(all.max(1)) value=(rebuild.groups_done) aria-label="placement groups done" {}
+                        " " a href="/rebuilds" { (rebuild.pool) } ": " (rebuild.kind) " " (rebuild.state) ", " (rebuild.groups_done) " of " (all) " placement groups"
                     }
                     dd.hint {
                         @if let Some(rate) = rebuild.bytes_per_second { (show::size(rate)) " per second" }
                         @if let Some(eta_ms) = rebuild.eta_ms { ", done in " (show::duration(eta_ms)) }
-                        @if !rebuild.waits_for.is_empty() { " waits for " (rebuild.waits_for.join(", ")) }
+                        @if !rebuild.waits_for.is_empty() { " waiting: " (rebuild.waits_for.join(", ")) }
                     }
                 }
-                @if reading.rebuilds.is_empty() { dd { "Nothing to fill" } dd.hint { "every copy is where it belongs" } }
+                @if reading.rebuilds.is_empty() { dd { "None in progress" } dd.hint { "no replicas are being rebuilt or moved" } }
             }
             div {
                 dt { "Inventory" }
@@ -156,7 +156,7 @@ fn facts(reading: &Reading, view: &View, trend: &[Point]) -> Markup {
                 dd { a href="/volumes" { (reading.volumes) } @if reading.volumes == 1 { " volume" } @else { " volumes" } }
             }
         }
-        @if view.measured.io.unanswered > 0 { p.hint { (view.measured.io.unanswered) " clients do not say what they do; the charts are without them." } }
+        @if view.measured.io.unanswered > 0 { p.hint { (view.measured.io.unanswered) " clients did not report IO statistics; the charts omit them." } }
     }
 }
 
@@ -170,7 +170,7 @@ pub(super) fn alert_cards(alerts: &[Alert], viewer: &Viewer) -> Markup {
                     " " strong { (why::named(&alert.finding.object)) } ": " (alert.finding.text)
                     p.hint {
                         "since " (time(alert.raised_at_ms))
-                        @if let Some((who, _)) = &alert.acknowledged { "; " (who) " looks after it" }
+                        @if let Some((who, _)) = &alert.acknowledged { "; acknowledged by " (who) }
                     }
                 }
                 @if alert.acknowledged.is_none() && viewer.may(UserRole::Operator) {
@@ -195,7 +195,7 @@ pub(super) fn event_list(events: &[Event]) -> Markup {
                 strong { (event.object) } " " (event.what) " " span.hint { (event.who) }
             }
         } }
-        @if events.is_empty() { p.hint { "Nothing that is still kept." } }
+        @if events.is_empty() { p.hint { "No recent events." } }
     }
 }
 
@@ -208,6 +208,6 @@ fn busiest(view: &View) -> Markup {
                 (show::size(io.bytes_per_second as u64)) "/s, " (format!("{:.0}", io.reads_per_second + io.writes_per_second)) " requests/s"
             }
         } }
-        @if busiest.is_empty() { p.hint { "No volume is used at the moment." } }
+        @if busiest.is_empty() { p.hint { "No volume has IO at the moment." } }
     }
 }

@@ -51,7 +51,7 @@ pub(super) async fn list(
             p { @for other in list.beside() { a href=(other.path()) { (other.title()) } " " } }
         }
         @if let Some(told) = &told { p.hint {
-            @if told.is_empty() { "Alerts are shown here only: nobody is told." } @else { "Alerts go to " (told.join(" and ")) "." }
+            @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
         } }
         @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
         @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
@@ -80,11 +80,11 @@ async fn audit(viewer: &Viewer) -> Markup {
     };
     html! {
         @if reply.broken_at == 0 {
-            p.notice { "The record of tokens is whole: each of its " (reply.records) " lines is what the next one says of it." }
+            p.notice { "The token audit log is intact: the hash chain of its " (reply.records) " records is valid." }
         } @else {
-            p.notice.bad { "Somebody changed the record of tokens: line " (reply.broken_at) " is not what its link says." }
+            p.notice.bad { "The token audit log was altered: its hash chain breaks at record " (reply.broken_at) "." }
         }
-        p.hint { "Its newest link. Noted elsewhere, it proves later what was there before: " code { (reply.head) } }
+        p.hint { "Latest hash; store it elsewhere to detect later changes to the log: " code { (reply.head) } }
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) async fn perform(
 ) -> Response {
     let path = format!("{list}/{verb}");
     let Some(action) = ACTIONS.iter().find(|action| action.path == path) else {
-        return layout::failure(StatusCode::NOT_FOUND, "There is no such action", &path);
+        return layout::failure(StatusCode::NOT_FOUND, "Unknown action", &path);
     };
     let mut given = Given::from(pairs);
     let (is_genuine, is_confirmed) = (viewer.asked_for_it(&given.take("csrf")), given.take(CONFIRMED) == "yes");
@@ -130,7 +130,7 @@ pub(super) async fn perform(
         Err(refusal) => {
             let body = html! {
                 h1 { (action.title) }
-                p.notice.bad role="alert" { "It was not done: " (refusal.to_string()) }
+                p.notice.bad role="alert" { "The action failed: " (refusal.to_string()) }
                 p { a href=(back) { "Back" } }
             };
             let mut response = layout::page(&app, &viewer, Page { title: action.title, at: "", body });
@@ -185,9 +185,9 @@ pub(super) fn failed(error: &MdmError) -> Response {
         return Redirect::to("/login").into_response();
     }
     let title = match error.code() {
-        Some(Code::NotFound) => "There is no such thing",
-        Some(Code::PermissionDenied) => "You may not see this",
-        Some(_) | None => "The cluster did not answer this",
+        Some(Code::NotFound) => "Not found",
+        Some(Code::PermissionDenied) => "Permission denied",
+        Some(_) | None => "The cluster request failed",
     };
     layout::failure(status_of_error(error), title, &explain(error))
 }

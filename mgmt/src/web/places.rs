@@ -27,7 +27,7 @@ pub(super) fn drawn(reading: &Reading, fill: &Fill) -> Markup {
     let domain_name = |id| named(id, reading.domains.iter().map(|domain| (domain.id, &domain.name)));
     let set_name = |id| named(id, reading.fault_sets.iter().map(|set| (set.id, &set.name)));
     html! {
-        @if left_out > 0 { p.hint { a href="/servers" { (left_out) " servers" } " are not drawn here; the well ones are left out first." } }
+        @if left_out > 0 { p.hint { a href="/servers" { (left_out) " servers" } " are not drawn here; healthy servers are omitted first." } }
         @for (domain, sets) in &domains {
             @if reading.domains.len() > 1 { h3 { "Domain " (domain_name(*domain)) } }
             @for (set, servers) in sets {
@@ -69,7 +69,7 @@ fn server(row: &SdsRow, sds: &Sds, fill: &Fill) -> Markup {
     html! {
         div class={ "server " (Tone::of(server_state(row)).class()) } {
             a href={ "/servers/" (encoded(&sds.name)) } { (sds.name) }
-            " " span.hint { (server_state(row)) }
+            " " span.hint { (show::state(server_state(row))) }
             @for one in &row.devices { (device(one, fill.get(&one.id).copied())) }
         }
     }
@@ -77,7 +77,8 @@ fn server(row: &SdsRow, sds: &Sds, fill: &Fill) -> Markup {
 
 fn device(device: &Device, percent: Option<u64>) -> Markup {
     let used = percent.map_or_else(String::new, |percent| format!("{percent} % used of "));
-    let said = format!("device {}: {}, {used}{}", device.id, device_state(device), show::size(device.capacity_bytes));
+    let state = show::state(device_state(device));
+    let said = format!("device {}: {state}, {used}{}", device.id, show::size(device.capacity_bytes));
     html! {
         a class={ "device " (Tone::of(device_state(device)).class()) } href={ "/devices/" (device.id) } title=(said) aria-label=(said) {
             (device.id)
@@ -121,7 +122,7 @@ mod tests {
         let reading = Reading { servers: vec![server(0, 2, true)], ..Reading::default() };
         let page = drawn(&reading, &[(1, 62)].into()).into_string();
         assert!(page.contains("aria-label=\"device 1: in service, 62 % used of 0 B\""), "{page}");
-        assert!(page.contains("aria-label=\"device 0: in service, 0 B\""), "nobody knows how full it is: {page}");
+        assert!(page.contains("aria-label=\"device 0: in service, 0 B\""), "its usage is unknown: {page}");
         assert_eq!(page.matches("<rect width=\"62%\">").count(), 1, "{page}");
     }
 

@@ -183,7 +183,7 @@ pub(super) fn of_job(job: &RebuildRow) -> Vec<Cell> {
         bytes_if_known(job.bytes_per_second),
         Cell::Duration(job.eta_ms),
         Cell::Time(job.opened_at_ms),
-        Cell::Text(if waits.is_empty() { job.why.clone() } else { format!("waits for {waits}") }),
+        Cell::Text(if waits.is_empty() { job.why.clone() } else { format!("waiting: {waits}") }),
     ]
 }
 

@@ -16,16 +16,16 @@ pub(super) async fn of(volume: &str, viewer: &Viewer) -> Result<Vec<Volume>, Mdm
 pub(super) fn table(snapshots: Vec<Volume>) -> Markup {
     html! {
         h2 { "Snapshots" }
-        @if snapshots.is_empty() { p.hint { "There are none." } } @else {
+        @if snapshots.is_empty() { p.hint { "No snapshots." } } @else {
             div.scroll tabindex="0" role="region" aria-label="Snapshots" { table {
-                thead { tr { @for title in ["Name", "Taken", "Size", "Deleting frees", "Access"] { th scope="col" { (title) } } } }
+                thead { tr { @for title in ["Name", "Taken", "Size", "Reclaimable", "Access"] { th scope="col" { (title) } } } }
                 tbody { @for snapshot in &snapshots { tr {
                     td { (link(List::Volumes, &snapshot.name)) }
                     td { (rfc3339(snapshot.created_at_ms)) }
                     td { (show::size(snapshot.size_bytes)) }
                     td { (snapshot.reclaimable_bytes.map(show::size).unwrap_or_default()) }
                     td {
-                        @if snapshot.frozen { "read only" } @else { "writable" }
+                        @if snapshot.frozen { "read-only" } @else { "writable" }
                         @if snapshot.protected_until_ms != 0 { ", protected until " (rfc3339(snapshot.protected_until_ms)) }
                     }
                 } } }

@@ -112,7 +112,7 @@ impl Table {
     pub(crate) fn arranged(mut self, query: &Query) -> Self {
         let wanted = query.q.to_lowercase();
         if !wanted.is_empty() {
-            self.rows.retain(|row| row.iter().any(|cell| cell.text().to_lowercase().contains(&wanted)));
+            self.rows.retain(|row| row.iter().any(|cell| cell.contains(&wanted)));
         }
         if let Some(column) = self.columns.iter().position(|(key, _)| *key == query.sort) {
             self.rows.sort_by(|a, b| a[column].order(&b[column]));
@@ -160,7 +160,7 @@ impl Table {
                     tbody {
                         @for row in shown { tr { @for cell in row { (cell.markup()) } } }
                         @if self.rows.is_empty() { tr { td.empty colspan=(self.columns.len()) {
-                            @if query.q.is_empty() { "There are none." } @else { "Nothing here contains “" (query.q) "”." }
+                            @if query.q.is_empty() { "No entries." } @else { "No entries match “" (query.q) "”." }
                         } } }
                     }
                 }
@@ -180,6 +180,12 @@ impl Table {
 }
 
 impl Cell {
+    /// Whether the cell matches a lower-case filter. A state matches by its API value and by its label.
+    fn contains(&self, filter: &str) -> bool {
+        self.text().to_lowercase().contains(filter)
+            || matches!(self, Self::State(word, _) if show::state(word).contains(filter))
+    }
+
     pub(crate) fn text(&self) -> String {
         match self {
             Self::Text(text) | Self::Link(text, _) | Self::State(text, _) => text.clone(),
@@ -234,7 +240,7 @@ impl Cell {
             @match self {
                 Self::Text(text) => (text),
                 Self::Link(text, href) => a href=(href) { (text) },
-                Self::State(word, tone) => span class={ "state " (tone.class()) } { (word) },
+                Self::State(word, tone) => span class={ "state " (tone.class()) } { (show::state(word)) },
                 Self::Names(names) => {
                     (names[..names.len().min(MOST_NAMES)].join(", "))
                     @if names.len() > MOST_NAMES { " and " (names.len() - MOST_NAMES) " more" }
@@ -311,6 +317,14 @@ mod tests {
         );
         assert_eq!(names(5).inside().into_string(), "client-0, client-1, client-2, client-3, client-4");
         assert!(names(1_024).text().ends_with(", client-1023") && names(1_024).json() == names(1_024).text());
+    }
+
+    #[test]
+    fn pages_show_the_label_of_a_state_and_exports_its_api_value() {
+        let cell = Cell::State("lost".into(), Tone::Bad);
+        assert!(cell.inside().into_string().contains(">down<"));
+        assert_eq!((cell.text(), cell.json()), ("lost".to_owned(), json!("lost")));
+        assert!(cell.contains("down") && cell.contains("lost") && !cell.contains("active"));
     }
 
     #[test]

@@ -20,9 +20,9 @@ pub(crate) fn health(view: &View, database: bool) -> Health {
     let cluster = match (silent_ms, &view.reading) {
         (Some(silent_ms), _) => format!("no MDM leader has answered for {}", show::duration(silent_ms)),
         (None, None) => "no MDM leader has answered yet".to_owned(),
-        (None, Some(_)) => "an MDM leader answers".to_owned(),
+        (None, Some(_)) => "the MDM leader is reachable".to_owned(),
     };
-    let said = if database { "it is written to" } else { "it fails; the log says why" };
+    let said = if database { "writable" } else { "failing; see the console's log" };
     Health::default().check("cluster", true, cluster).check("database", database, said)
 }
 

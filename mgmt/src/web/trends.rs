@@ -15,7 +15,7 @@ use crate::{
 pub(super) async fn points(app: &App, metric: Metric, range_s: u64) -> Vec<Point> {
     let since_s = (show::now_ms() / 1_000).saturating_sub(range_s);
     app.store.points(tier_for(range_s), metric, since_s).await.unwrap_or_else(|error| {
-        tracing::error!("samples cannot be read: {error}: {:?}", std::error::Error::source(&error));
+        tracing::error!("cannot read metric samples: {error}: {:?}", std::error::Error::source(&error));
         Vec::new()
     })
 }

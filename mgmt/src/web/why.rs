@@ -19,6 +19,7 @@ use super::{
 use crate::{
     cluster::{ask, explain},
     login::Viewer,
+    show,
 };
 
 /// Maximum causes shown: a cluster that has lost a data centre has one for each server.
@@ -59,7 +60,7 @@ pub(super) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(aske
     let body = html! {
         h1 { "Why" }
         form.filter method="get" role="search" {
-            label { "Of what" input type="search" name="object" value=(object) placeholder="volume db" autocomplete="off"; }
+            label { "Object" input type="search" name="object" value=(object) placeholder="volume db" autocomplete="off"; }
             button { "Explain" }
         }
         p.hint { "A name, or a kind and a name: " code { "volume db" } ", " code { "sds sds1" } ", " code { "device 3" } ", " code { "pg 1.17" } ", " code { "cluster" } "." }
@@ -79,7 +80,7 @@ pub(super) async fn explained(viewer: &Viewer, object: &str) -> Result<Markup, M
     };
     Ok(html! {
         @for explanation in &explanations {
-            p { strong { (explanation.object) } " is " span class={ "state " (Tone::of(&explanation.state).class()) } { (explanation.state) } }
+            p { strong { (explanation.object) } " is " span class={ "state " (Tone::of(&explanation.state).class()) } { (show::state(&explanation.state)) } }
             ul { @for cause in explanation.causes.iter().take(MOST_CAUSES) { li { (cause.what) (since(cause)) } } }
             @if explanation.causes.len() > MOST_CAUSES { p.hint { (explanation.causes.len() - MOST_CAUSES) " more causes" } }
         }

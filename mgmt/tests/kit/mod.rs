@@ -1,4 +1,4 @@
-//! A console on a free port, in front of an MDM that knows users and nothing else.
+//! Test harness: a console on a free port, backed by a fake MDM that implements only the user service.
 
 #![allow(dead_code, unreachable_pub, reason = "each test takes what it needs")]
 
@@ -24,13 +24,13 @@ use tokio::{net::TcpListener, task::spawn_blocking};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, async_trait};
 
-/// Names, passwords and roles. The names are as bad as names can be.
+/// Name, password and role of a test user. Bob's name contains HTML, to test escaping.
 pub const ALICE: (&str, &str, UserRole) = ("alice", "right", UserRole::Admin);
 pub const BOB: (&str, &str, UserRole) = ("<b>bob</b>", "right too", UserRole::Monitor);
-/// Logs in as alice, once.
+/// A one-time login code for alice.
 pub const CODE: &str = "once";
 
-/// Who is logged in, by token.
+/// A fake user service that tracks logins by token.
 #[derive(Clone, Default)]
 pub struct FakeUsers {
     tokens: Arc<Mutex<HashMap<String, (String, UserRole)>>>,
@@ -40,40 +40,40 @@ pub struct FakeUsers {
     is_slow: bool,
     is_empty: bool,
     is_silent: Arc<AtomicBool>,
-    /// Logins that were asked for under the name `waits`, which is never answered.
+    /// Number of logins attempted as [`WAITS`].
     waiting: Arc<AtomicUsize>,
 }
 
-/// Whose login takes for ever.
+/// A user whose login never completes.
 pub const WAITS: &str = "waits";
 
 impl FakeUsers {
-    /// Whose access tokens last so long.
+    /// Creates a service whose access tokens are valid for `access_ms`.
     pub fn with_access_ms(access_ms: u64) -> Self {
         Self { access_ms, ..Self::default() }
     }
 
-    /// Of an MDM that answers logins and nothing else.
+    /// Makes all calls other than those of the user service hang.
     pub fn slow(self) -> Self {
         Self { is_slow: true, ..self }
     }
 
-    /// Of an MDM that also answers everything else, with nothing in it.
+    /// Makes all other calls return an empty reply.
     pub fn of_an_empty_cluster(self) -> Self {
         Self { is_empty: true, ..self }
     }
 
-    /// As an administrator does it: the sessions of the user end.
+    /// Ends the user's sessions, as disabling the user does.
     pub fn disable(&self, user: &str) {
         self.tokens.lock().unwrap().retain(|_, (name, _)| name != user);
     }
 
-    /// From where the last login came, as the console says.
+    /// Returns the client address that the console reported for the last login.
     pub fn last_login_from(&self) -> String {
         self.from.lock().unwrap().clone()
     }
 
-    /// From now on nobody learns who anybody is.
+    /// Makes identity checks fail from now on.
     pub fn fall_silent(&self) {
         self.is_silent.store(true, Ordering::SeqCst);
     }
@@ -82,7 +82,7 @@ impl FakeUsers {
         self.waiting.load(Ordering::SeqCst)
     }
 
-    /// What a program of this user sends as `authorization`.
+    /// Returns the `authorization` header of an API client of this user.
     pub fn token_of(&self, user: &str) -> String {
         let tokens = self.tokens.lock().unwrap();
         format!("Bearer {}", tokens.iter().find(|(_, (name, _))| name == user).unwrap().0)
@@ -165,7 +165,7 @@ not_here! {
     set_access(SetAccessRequest) -> SetAccessReply;
 }
 
-/// A console, and what keeps it.
+/// A running console and the resources that it depends on.
 pub struct Console {
     pub url: String,
     pub users: FakeUsers,
@@ -179,24 +179,24 @@ impl Drop for Console {
     }
 }
 
-/// Starts one; without users the MDM knows no such service.
+/// Starts a console. Without `users`, the MDM has no user service.
 pub async fn console(users: Option<FakeUsers>) -> Console {
     console_behind(None, users).await
 }
 
-/// The same behind a proxy at this address.
+/// Starts a console behind a TLS proxy at this address.
 pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -> Console {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mdm = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
     let service = users.clone().map(UsersServer::new);
     let mut routes = service.map(tonic::service::Routes::new).unwrap_or_default();
     if users.as_ref().is_some_and(|users| users.is_slow) {
-        // Whatever else is asked for is never answered.
+        // All other calls hang.
         let router = routes.into_axum_router().fallback(async || std::future::pending::<()>().await);
         routes = tonic::service::Routes::from(router);
     }
     if users.as_ref().is_some_and(|users| users.is_empty) {
-        // A message without a field is the same for all replies: its length, which is none.
+        // An empty protobuf message is a valid reply of any type: a gRPC frame of length 0.
         let head = [("content-type", "application/grpc"), ("grpc-status", "0")];
         let router = routes.into_axum_router().fallback(async move || (head, vec![0_u8; 5]));
         routes = tonic::service::Routes::from(router);
@@ -205,7 +205,7 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
     let (dir, shutdown) = (tempfile::tempdir().unwrap(), Shutdown::new());
-    // Bound but not listening: the console can take the port, and the kernel gives it to nobody else.
+    // Bound but not listening: the console can bind the port, and the kernel assigns it to no other socket.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
     reserved.set_reuseaddr(true).unwrap();
     reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -228,7 +228,7 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
     console
 }
 
-/// An answer: its status, headers and body.
+/// An HTTP response.
 pub struct Answer {
     pub status: u16,
     pub headers: ureq::http::HeaderMap,
@@ -242,7 +242,7 @@ impl Answer {
 }
 
 impl Console {
-    /// One request, which follows no redirect.
+    /// Sends one request, without following redirects.
     pub async fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
         let mut request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", self.url));
         for (name, value) in headers {
@@ -269,7 +269,7 @@ impl Console {
         self.ask("GET", path, &[("cookie", cookie)], "").await
     }
 
-    /// The cookie of a new session.
+    /// Logs in and returns the session cookie.
     pub async fn login(&self, (user, password, _): (&str, &str, UserRole)) -> String {
         let user = user.replace('<', "%3C").replace('>', "%3E").replace('/', "%2F");
         let answer = self.form("/login", "", &format!("user={user}&password={}", password.replace(' ', "+"))).await;
@@ -278,7 +278,7 @@ impl Console {
     }
 }
 
-/// The proof that stands in the forms of a page.
+/// Extracts the CSRF token from a page's forms.
 pub fn csrf(page: &str) -> String {
     page.split_once("name=\"csrf\" value=\"").unwrap().1.split('"').next().unwrap().to_owned()
 }

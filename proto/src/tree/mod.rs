@@ -2,7 +2,7 @@
 //! logically merged after a snapshot is deleted.
 //!
 //! A volume writes to its *head* layer, and reads through the chain of parent layers. A layer that is not needed on its
-//! own is *retired*: its number becomes an alias of a live layer, or is unreferenced. A *chunk stack* (`place`) is one
+//! own is *retired*: its number becomes an alias of a live layer, or is unreferenced. A *chunk stack* is one
 //! chunk in all its layers. Only the MDM changes a tree; servers read it. The module is pure data.
 //!
 //! **Invariants:** a layer's number is higher than those of all its ancestors, and is never reused. The alias of a
@@ -87,19 +87,23 @@ pub enum Counts {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Full {
     /// The given layer is not live.
-    #[error("layer {layer} is not alive")]
+    #[error("layer {layer} is retired or unknown")]
     NotAlive {
         /// The retired or unknown layer.
         layer: LayerId,
     },
-    /// The layer chain has reached its maximum length.
+    /// The layer chain has reached its maximum length. `pflex volume import` matches this text in the replies of MDMs
+    /// of any release, so it must not change.
     #[error("{MAX_WAY} layers lie on one another already")]
     Deep,
     /// The tree has reached [`MAX_NOTES`] records of retired layers and shrinks.
-    #[error("the tree has {MAX_NOTES} notes of layers that went")]
+    #[error(
+        "the snapshot tree has reached its limit of {MAX_NOTES} records of deleted snapshots, deleted clones and \
+         shrinks"
+    )]
     Notes,
     /// The layer numbers are exhausted.
-    #[error("all numbers of layers were given")]
+    #[error("the snapshot tree has run out of layer numbers")]
     Numbers,
 }
 
@@ -323,7 +327,7 @@ impl View {
         self.has(layer) && !self.ends.iter().any(|end| end.under > layer && end.from <= at)
     }
 
-    /// Returns how many leading blocks of `layer` are visible in the chunk `place`.
+    /// Returns how many leading blocks of `layer` are visible in the chunk `chunk`.
     pub fn blocks(&self, layer: LayerId, place: ChunkIndex) -> u16 {
         if !self.has(layer) {
             return 0;
@@ -342,7 +346,7 @@ const fn run_of(layer: LayerId) -> u32 {
     layer.0 / RUN
 }
 
-/// Returns how many blocks of the chunk `place` start before volume offset `at`.
+/// Returns how many blocks of the chunk `chunk` start before volume offset `at`.
 fn blocks_before(at: ByteOffset, place: ChunkIndex) -> u16 {
     let start = place.0.saturating_mul(u64::from(CHUNK_SIZE));
     at.0.saturating_sub(start).div_ceil(u64::from(BLOCK_SIZE)).min(u64::from(BLOCKS_PER_CHUNK)) as u16

@@ -47,7 +47,7 @@ impl Wire for Tree {
         };
         match tree.flaw() {
             None => Ok(tree),
-            Some(layer) => Err(CodecError::BadTag { what: "place of a layer in a tree", value: layer.0.into() }),
+            Some(layer) => Err(CodecError::BadTag { what: "layer in a snapshot tree", value: layer.0.into() }),
         }
     }
 }

@@ -136,7 +136,7 @@ pub trait BlockBackend: Send + Sync + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Returns the allocation of a range as 1 to `most` consecutive extents from its start. They never extend beyond
+    /// Returns the allocation of a range as 1 to `max` consecutive extents from its start. They never extend beyond
     /// the range, but may cover only part of it. Reporting data is always safe; a reported hole must reflect every
     /// write acknowledged before the call.
     fn extents(&self, range: ByteRange, _most: usize) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {

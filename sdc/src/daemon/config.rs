@@ -164,13 +164,13 @@ pub enum ConfigError {
     #[error("`io_deadline_s` is 0; give at least 1")]
     NoDeadline,
     /// `data_threads` is too large.
-    #[error("`data_threads` is {0}; at most {MOST_THREADS}")]
+    #[error("`data_threads` is {0}; the maximum is {MOST_THREADS}")]
     Threads(usize),
     /// `busy_poll_us` is too large.
-    #[error("`busy_poll_us` is {0}; at most {MOST_BUSY_POLL_US}")]
+    #[error("`busy_poll_us` is {0}; the maximum is {MOST_BUSY_POLL_US}")]
     BusyPoll(u64),
     /// The unix socket path is too long.
-    #[error("`nbd_socket` has {0} bytes; a unix socket's path has at most {MOST_SOCKET_PATH}")]
+    #[error("`nbd_socket` is {0} bytes long; the maximum for a unix socket path is {MOST_SOCKET_PATH}")]
     SocketPath(usize),
     /// NBD would be exposed to other hosts without TLS, although `nbd_require_tls` is set.
     #[error(

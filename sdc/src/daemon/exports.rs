@@ -226,7 +226,7 @@ impl MappedVolumes {
             return OpenError::Unknown { name: name.to_owned() };
         };
         if self.map().volume_named(name).is_some() {
-            let reason = format!("the snapshot is not mapped to this client: `pflex volume map {name} CLIENT`");
+            let reason = format!("the snapshot is not mapped to this client; run `pflex volume map {name} CLIENT`");
             return OpenError::Refused { name: name.to_owned(), reason };
         }
         OpenError::NoSnapshot { volume: volume.to_owned(), snapshot: snapshot.to_owned() }

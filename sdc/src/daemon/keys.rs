@@ -64,7 +64,9 @@ impl Keys {
     /// The key of a volume, or why this client cannot open the volume and what to do.
     pub(super) fn unwrap(&self, wrapped: &[u8]) -> Result<VolumeKey, String> {
         if self.path.is_none() {
-            return Err(format!("it is encrypted, and {NO_KEY}: set `volume_key_file` in its configuration"));
+            return Err(format!(
+                "the volume is encrypted, and {NO_KEY}; set `volume_key_file` in the client's configuration"
+            ));
         }
         let loaded = self.lock();
         loaded.ring.unwrap(wrapped).map_err(|wrong| match &loaded.error {

@@ -188,13 +188,13 @@ impl Registrations {
                     self.keeping.registered(&self.state);
                 }
                 Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, "cannot register again");
+                    tracing::error!(error = &error as &dyn std::error::Error, "cannot register again with the MDM");
                     shutdown.cancel();
                     return self.state;
                 }
             }
             if self.resumed.swap(false, Ordering::Relaxed) {
-                info!(boot = self.state.boot(), "registered: an MDM has answered");
+                info!(boot = self.state.boot(), "registered with the MDM after starting from the cache");
             }
         }
     }
@@ -249,7 +249,7 @@ impl LeaderTokens {
                 self.takeover.declare(error.to_string());
             }
         });
-        reply.context("asking the MDM for tokens")
+        reply.context("requesting IO tokens from the MDM")
     }
 }
 
@@ -258,10 +258,11 @@ impl TokenSource for LeaderTokens {
         let asked = MonotonicTime::now();
         let reply = self.ask(volumes.iter().map(|volume| volume.0).collect(), Vec::new()).await?;
         for refusal in &reply.refused {
-            warn!(volume = refusal.volume_id, why = refusal.why, "no token");
+            warn!(volume = refusal.volume_id, why = refusal.why, "the MDM refused an IO token for a volume");
         }
         let issued = reply.tokens.into_iter().map(|token| {
-            let key = <[u8; KEY_SIZE]>::try_from(&token.token_key[..]).context("a token key has 32 bytes")?;
+            let key = <[u8; KEY_SIZE]>::try_from(&token.token_key[..])
+                .context("the MDM sent a token key that is not 32 bytes long")?;
             Ok(Issued { volume: VolumeId(token.volume_id), signed: token.token, key: TokenKey::from_bytes(key) })
         });
         let issued = issued.collect::<anyhow::Result<Vec<_>>>()?;
@@ -279,7 +280,11 @@ impl TokenSource for LeaderTokens {
             to_byte: plan.to.0,
         };
         let reply = self.ask(Vec::new(), plans.iter().map(plan).collect()).await?;
-        anyhow::ensure!(reply.planned.len() == plans.len(), "the MDM answered for {} operations", reply.planned.len());
+        anyhow::ensure!(
+            reply.planned.len() == plans.len(),
+            "the MDM returned an unexpected number of per-io tokens ({})",
+            reply.planned.len()
+        );
         let planned = reply.planned.into_iter().map(|planned| match planned {
             PlannedToken { token, why } if token.is_empty() => Err(why),
             PlannedToken { token, .. } => Ok(token),
@@ -362,7 +367,7 @@ fn note(outcome: Result<pb::HealthReportReply, MdmError>) -> Duration {
         Ok(reply) if reply.next_ms > 0 => Duration::from_millis(reply.next_ms).min(REPORT_INTERVAL),
         Ok(_) => REPORT_INTERVAL,
         Err(error) => {
-            debug!(%error, "health report not delivered");
+            debug!(%error, "cannot send the health report to the MDM");
             RETRY_INTERVAL
         }
     }

@@ -53,14 +53,15 @@ pub enum SdcError {
         source: io::Error,
     },
     /// The NBD certificates cannot be loaded.
-    #[error("no TLS for NBD: {0}")]
+    #[error("cannot set up TLS for NBD: {0}")]
     Tls(#[from] TlsError),
     /// The data-plane runtime cannot be started.
     #[error("cannot start the data-plane threads")]
     Threads(#[source] io::Error),
     /// The MDMs belong to another cluster than this client's data directory.
     #[error(
-        "{dir} belongs to cluster {ours}, the MDMs at {members} to {theirs}; use another data directory or list of MDMs"
+        "{dir} belongs to cluster {ours}, but the MDMs at {members} belong to {theirs}; use another data \
+             directory or list of MDMs"
     )]
     OtherCluster {
         /// The data directory.
@@ -76,7 +77,7 @@ pub enum SdcError {
     #[error(transparent)]
     VolumeKey(#[from] pflex_common::volume_key::KeyError),
     /// The MDM permanently refuses this client.
-    #[error("the MDM refuses SDC {name}: {why}")]
+    #[error("the MDM refuses client {name}: {why}")]
     Refused {
         /// The SDC's name.
         name: String,
@@ -84,7 +85,7 @@ pub enum SdcError {
         why: String,
     },
     /// Another process of this SDC has registered, and tokens go to that one (S9).
-    #[error("SDC {name} runs elsewhere: {why}; this process ends")]
+    #[error("another process has registered as client {name}, so this one exits: {why}")]
     Superseded {
         /// The SDC's name.
         name: String,

@@ -135,12 +135,12 @@ impl Sight {
             Ok(()) => {
                 self.answered.insert(sds, now);
                 if let Some(unreached) = self.missing.remove(&sds) {
-                    info!(%sds, seconds = unreached.since.elapsed().as_secs(), "the server is reached again");
+                    info!(%sds, seconds = unreached.since.elapsed().as_secs(), "server is reachable again");
                 }
             }
             Err(why) => {
                 self.missing.entry(sds).or_insert_with(|| {
-                    warn!(%sds, why, "IO waits for a server that this client does not reach; the MDM hears of it");
+                    warn!(%sds, why, "server is unreachable and IO is waiting for it; reporting it to the MDM");
                     let Suspect { device, since, volumes } = suspect;
                     Unreached { device, since, why, volumes }
                 });

@@ -47,7 +47,10 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
     });
     let certificates = certificates.transpose()?;
     if config.serves_other_hosts_in_plain_text() {
-        warn!(address = %config.nbd.listen, "NBD has no TLS: whoever reaches it can use the volumes; set `nbd_tls`");
+        warn!(
+            address = %config.nbd.listen,
+            "NBD has no TLS: anyone who can reach its port can use the volumes; set `nbd_tls`"
+        );
     }
     let keys = Keys::load(config.volume_key_file.clone())?;
     let data = match &embedding {
@@ -196,7 +199,7 @@ async fn identify(
     if kept.is_some() {
         client.set_cluster(cluster);
         client.set_generation(state.generation());
-        warn!(%sdc, %cluster, boot, nbd = %addresses.nbd, "no MDM answers; going on with the map and tokens that were kept");
+        warn!(%sdc, %cluster, boot, nbd = %addresses.nbd, "no MDM answers; starting from the cached map and tokens");
     } else {
         info!(%sdc, %cluster, boot, nbd = %addresses.nbd, "SDC registered");
     }
@@ -212,7 +215,7 @@ async fn kept_if_nobody_answers(client: &MdmClient, config: &SdcConfig, state: &
         }
         Err(kept::Unusable::Nothing) => None,
         Err(why) => {
-            info!(%why, "what was kept for a start without an MDM is of no use");
+            info!(%why, "cannot use the offline-start cache; this start needs an MDM");
             None
         }
     }

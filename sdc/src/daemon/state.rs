@@ -41,7 +41,10 @@ pub enum StateError {
         source: io::Error,
     },
     /// The state file cannot be parsed.
-    #[error("{path} is damaged; restore it, or remove the directory: the MDM remembers the client")]
+    #[error(
+        "{path} is damaged; restore it, or remove the directory (the client's registration and mappings are kept \
+         by the MDM)"
+    )]
     Damaged {
         /// The state file.
         path: PathBuf,
@@ -50,7 +53,7 @@ pub enum StateError {
         source: serde_json::Error,
     },
     /// The state file has an unknown version, presumably from a newer release.
-    #[error("{path} has version {found}, this release knows {VERSION}; use a newer release")]
+    #[error("{path} has format version {found}, but this release supports only {VERSION}; use a newer release")]
     Newer {
         /// The state file.
         path: PathBuf,
@@ -58,7 +61,7 @@ pub enum StateError {
         found: u32,
     },
     /// The 24-bit boot counter is exhausted.
-    #[error("{0} has counted all starts it can; remove the SDC and create one with another name")]
+    #[error("the boot counter in {0} is exhausted; remove this client and add one with another name")]
     Exhausted(PathBuf),
 }
 
@@ -182,7 +185,7 @@ impl State {
     }
 
     fn save(&self) -> Result<(), StateError> {
-        let content = serde_json::to_vec_pretty(&self.stored).expect("plain data is always JSON");
+        let content = serde_json::to_vec_pretty(&self.stored).expect("plain data serializes as JSON");
         Ok(durable::replace(&self.path, &content)?)
     }
 }

@@ -64,9 +64,10 @@ impl Marks {
         let stored: Stored =
             serde_json::from_slice(&content).map_err(|error| format!("{}: {error}", path.display()))?;
         match stored {
-            Stored { version, .. } if version != VERSION => {
-                Err(format!("{} has version {version}, this release knows {VERSION}", path.display()))
-            }
+            Stored { version, .. } if version != VERSION => Err(format!(
+                "{} has format version {version}, but this release supports only {VERSION}",
+                path.display()
+            )),
             Stored { boot: of, .. } if of != *boot => Ok(Memories::new()),
             Stored { groups, .. } => Ok(groups.into_iter().collect()),
         }
@@ -80,7 +81,7 @@ impl Marks {
         let Some((path, boot)) = self.path(volume) else { return Ok(()) };
         let groups = groups.iter().map(|(pg, memory)| (*pg, *memory)).collect();
         let stored = Stored { version: VERSION, boot: boot.to_owned(), groups };
-        let content = serde_json::to_vec(&stored).expect("plain data is always JSON");
+        let content = serde_json::to_vec(&stored).expect("plain data serializes as JSON");
         durable::replace(&path, &content).map_err(|error| error.to_string())
     }
 
@@ -91,7 +92,7 @@ impl Marks {
         match std::fs::remove_file(&path) {
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => error!(path = %path.display(), %error, "cannot remove it"),
+            Err(error) => error!(path = %path.display(), %error, "cannot remove the file of unflushed-write marks"),
         }
     }
 

@@ -67,7 +67,7 @@ impl PlanDesk {
     /// The reason why no token was issued.
     pub async fn token(&self, plan: Plan) -> Planned {
         let (answer, answered) = oneshot::channel();
-        let ended = || "this client is going down".to_owned();
+        let ended = || "this client is shutting down".to_owned();
         self.asked.send(Asked { plan, answer }).await.map_err(|_closed| ended())?;
         answered.await.unwrap_or_else(|_dropped| Err(ended()))
     }
@@ -84,7 +84,7 @@ impl PlanDesk {
                 continue;
             }
             let planned = source.issue_for(&plans).await;
-            debug!(asked = plans.len(), ok = planned.is_ok(), "tokens of operations");
+            debug!(asked = plans.len(), ok = planned.is_ok(), "requested per-io tokens");
             match planned {
                 Ok(planned) => {
                     let is_vain = planned.iter().all(Result::is_err);

@@ -22,6 +22,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{Stream, stream::FuturesUnordered};
 use pflex_common::busy_poll::BusyPoll;
 use pflex_common::clock::MonotonicTime;
+use pflex_common::{display::format_duration, size::format_size};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsAcceptor;
@@ -62,16 +63,20 @@ pub enum ConnectionError {
     #[error("TLS failed")]
     Tls(#[source] io::Error),
     /// The client violated the protocol.
-    #[error("the client broke the protocol: {0}")]
+    #[error("the client violated the NBD protocol: {0}")]
     Protocol(#[from] Violation),
     /// The NBD handshake timed out.
-    #[error("the handshake took longer than {0:?}")]
+    #[error("the handshake took longer than {}", format_duration(*.0))]
     HandshakeTimeout(Duration),
     /// The limit on concurrent handshakes was reached, and this one was the oldest.
-    #[error("its handshake was the oldest of too many")]
+    #[error("too many concurrent handshakes; this one was the oldest")]
     HandshakeEvicted,
     /// The client transferred too little while it held memory that other connections waited for.
-    #[error("it moved less than {LEAST_PROGRESS} bytes in {0:?} while others waited for the memory it holds")]
+    #[error(
+        "the client is too slow: it transferred less than {} in {} while others waited for its buffer memory",
+        format_size(LEAST_PROGRESS),
+        format_duration(*.0)
+    )]
     TooSlow(Duration),
 }
 
@@ -110,7 +115,7 @@ where
             debug!(export = export.info.name, mode = ?agreed.mode, "export opened");
             Transmission::new(stream, input, export, agreed, means).run(&shutdown).await
         }
-        (Negotiated::StartTls(_), None) => unreachable!("it is offered where there is TLS"),
+        (Negotiated::StartTls(_), None) => unreachable!("STARTTLS is accepted only if TLS is configured"),
         (Negotiated::StartTls(handshake), Some(acceptor)) => {
             let mut secured = None;
             let negotiating = async {
@@ -462,7 +467,7 @@ where
         let export = &self.export.info.name;
         let outcome = match (done.outcome, done.answer) {
             (Ok(Brought::Payload(payload)), Answer::Data { length, .. }) if payload.len() != length => {
-                error!(export, asked = length, got = payload.len(), "a read of another length");
+                error!(export, asked = length, got = payload.len(), "the backend returned a read of the wrong length");
                 Err(ErrorCode::Eio.into())
             }
             (Ok(brought), _) => Ok(brought),
@@ -518,7 +523,7 @@ async fn execute<B: BlockBackend>(
     Completion { reply, answer, weight, outcome: outcome.map(Brought::Payload) }
 }
 
-/// Returns the extents of each negotiated metadata context, about `most` in total.
+/// Returns the extents of each negotiated metadata context, about `max` in total.
 async fn block_status(
     backend: &impl BlockBackend,
     agreed: Agreed,

@@ -62,7 +62,7 @@ where
                 let outcome = outcome.and_then(|export| {
                     if request.enters_transmission() {
                         place = admit();
-                        let reason = "the server serves as many connections as it may".to_owned();
+                        let reason = "the server has reached its connection limit".to_owned();
                         let full = OpenError::Refused { name: request.name.clone(), reason };
                         place.as_ref().ok_or(full)?;
                     }

@@ -27,7 +27,7 @@ pub const FLAG_NO_ZEROES: u16 = 1 << 1;
 
 /// Options of the handshake.
 pub mod option {
-    #![allow(missing_docs, reason = "the document's names")]
+    #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const EXPORT_NAME: u32 = 1;
     pub const ABORT: u32 = 2;
     pub const LIST: u32 = 3;
@@ -42,7 +42,7 @@ pub mod option {
 
 /// Replies to options; errors have the top bit.
 pub mod rep {
-    #![allow(missing_docs, reason = "the document's names")]
+    #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const ACK: u32 = 1;
     pub const SERVER: u32 = 2;
     pub const INFO: u32 = 3;
@@ -59,7 +59,7 @@ pub mod rep {
 
 /// Types of information about an export in replies to INFO and GO.
 pub mod info {
-    #![allow(missing_docs, reason = "the document's names")]
+    #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const EXPORT: u16 = 0;
     pub const NAME: u16 = 1;
     pub const DESCRIPTION: u16 = 2;
@@ -68,7 +68,7 @@ pub mod info {
 
 /// Transmission flags: what an export can do.
 pub mod transmission {
-    #![allow(missing_docs, reason = "the document's names")]
+    #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const HAS_FLAGS: u16 = 1 << 0;
     pub const READ_ONLY: u16 = 1 << 1;
     pub const SEND_FLUSH: u16 = 1 << 2;
@@ -83,7 +83,7 @@ pub mod transmission {
 
 /// Requests of the transmission phase.
 pub mod command {
-    #![allow(missing_docs, reason = "the document's names")]
+    #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const READ: u16 = 0;
     pub const WRITE: u16 = 1;
     pub const DISC: u16 = 2;
@@ -96,7 +96,7 @@ pub mod command {
 
 /// Flags of a request.
 pub mod command_flag {
-    #![allow(missing_docs, reason = "the document's names")]
+    #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const FUA: u16 = 1 << 0;
     pub const NO_HOLE: u16 = 1 << 1;
     pub const DF: u16 = 1 << 2;
@@ -107,7 +107,7 @@ pub mod command_flag {
 
 /// Types of a chunk of a structured reply, and its flag.
 pub mod chunk {
-    #![allow(missing_docs, reason = "the document's names")]
+    #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const FLAG_DONE: u16 = 1 << 0;
     pub const NONE: u16 = 0;
     pub const OFFSET_DATA: u16 = 1;
@@ -127,7 +127,7 @@ pub const SINCE: &str = "pflex:since:";
 pub const SINCE_ID: u32 = 2;
 /// Status flags of the metadata contexts.
 pub mod state {
-    #![allow(missing_docs, reason = "the document's names")]
+    #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const HOLE: u32 = 1 << 0;
     pub const ZERO: u32 = 1 << 1;
     /// In `pflex:since:`, marks a changed extent, as in qemu's dirty bitmaps.
@@ -187,10 +187,10 @@ impl ErrorCode {
             Self::Eperm => "not permitted",
             Self::Eio => "the device failed",
             Self::Einval => "the request is malformed or out of range",
-            Self::Enospc => "no space, or beyond the end",
-            Self::Eoverflow => "longer than the maximum payload",
-            Self::Enotsup => "it would not be fast",
-            Self::Eshutdown => "the export is no longer offered",
+            Self::Enospc => "no space left, or a write beyond the end of the export",
+            Self::Eoverflow => "the request exceeds the maximum payload size",
+            Self::Enotsup => "fast zeroing is not possible",
+            Self::Eshutdown => "the export is no longer available",
         }
     }
 }
@@ -228,10 +228,10 @@ pub fn transmission_flags(info: &ExportInfo, mode: Mode) -> u16 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// Client flags this server did not offer.
-    #[error("client flags {0:#x} were not offered")]
+    #[error("unsupported client flags {0:#x}")]
     ClientFlags(u32),
     /// An option without its magic.
-    #[error("an option starts with {0:#018x}, not with its magic")]
+    #[error("invalid option magic {0:#018x}")]
     OptionMagic(u64),
     /// An option that is too long even to skip.
     #[error("option {option} has {length} bytes, the limit is {MAXIMUM_SKIPPED_OPTION}")]
@@ -246,18 +246,18 @@ pub enum Violation {
     ExportName,
     /// Plaintext bytes followed STARTTLS. They may have been injected, since the TLS handshake does not authenticate
     /// them.
-    #[error("bytes came behind STARTTLS, before TLS")]
+    #[error("plaintext data followed STARTTLS before the TLS handshake")]
     PlaintextBeforeTls,
     /// EXPORT_NAME before STARTTLS where that is required: the option has no error reply.
-    #[error("EXPORT_NAME without the TLS that is required")]
+    #[error("EXPORT_NAME before STARTTLS, but TLS is required")]
     TlsRequired,
     /// A request without its magic: the stream is desynchronised.
-    #[error("a request starts with {0:#010x}, not with its magic")]
+    #[error("invalid request magic {0:#010x}")]
     RequestMagic(u32),
     /// A payload above the maximum size.
     #[error("a payload of {0} bytes, the limit is {MAXIMUM_PAYLOAD}")]
     PayloadLength(u64),
     /// The peer closed its side in the middle of a message.
-    #[error("the connection ended inside a message")]
+    #[error("the connection closed in the middle of a message")]
     Truncated,
 }

@@ -1,4 +1,5 @@
-//! An MDM that knows one client and hands out what it is given: a map, tokens signed with the secret of the fake SDSs.
+//! A fake MDM with one client. It serves the map that the test sets, and tokens signed with the secret of the fake
+//! SDSs.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +21,6 @@ use crate::fake_sds::{FakeCluster, PG_COUNT, POOL, Shared};
 pub(crate) const CLUSTER: [u8; 16] = [9; 16];
 pub(crate) const SDC: u32 = 3;
 
-/// See the module.
 #[derive(Clone)]
 pub(crate) struct FakeMdm {
     pub(crate) map: watch::Sender<pb::ClusterMap>,
@@ -114,7 +114,7 @@ pub(crate) fn volume(id: u64, name: &str, pool: u32) -> pb::Volume {
     }
 }
 
-/// The map of a fake cluster with volume `demo`, and `slow` in a writeback pool.
+/// Builds the map of a fake cluster with the volume `demo`, and the volume `slow` in a writeback pool.
 pub(crate) fn cluster_map(cluster: &FakeCluster) -> pb::ClusterMap {
     let pool = |id, policy: pb::WritePolicy| pb::Pool {
         id,
@@ -150,7 +150,7 @@ pub(crate) fn cluster_map(cluster: &FakeCluster) -> pb::ClusterMap {
     }
 }
 
-/// Starts a fake MDM; its endpoint.
+/// Starts a fake MDM, and returns it with its endpoint.
 pub(crate) async fn start_mdm(cluster: &FakeCluster) -> (FakeMdm, Endpoint) {
     let mdm = FakeMdm {
         map: watch::Sender::new(cluster_map(cluster)),

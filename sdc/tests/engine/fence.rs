@@ -1,4 +1,4 @@
-//! Abandoned writes: what comes later waits until they cannot come any more.
+//! Fencing of abandoned writes: later overlapping writes wait until the abandoned one can no longer execute.
 
 use pflex_proto::{
     geometry::{CHUNK_SIZE, pg_of},
@@ -26,9 +26,9 @@ async fn a_write_that_waits_for_one_nobody_can_fence_ends_at_its_deadline() {
     let started = Instant::now();
     let second = tokio::time::timeout(Duration::from_secs(20), client.write(0, pattern(4096, 3))).await;
     let error = second.expect("the deadline holds for the turn too").unwrap_err();
-    assert!(matches!(&error, IoError::Failed(why) if why.contains("not done within")), "{error}");
+    assert!(matches!(&error, IoError::Failed(why) if why.contains("IO timed out after")), "{error}");
     assert!(started.elapsed() >= Duration::from_millis(4_950));
-    // What comes later waits for the abandoned one alone, not for the one that gave up.
+    // A later write waits only for the abandoned write, not for the one that timed out behind it.
     cluster.shared().faults.mute = 0;
     cluster.start_device(DeviceId(1)).await;
     let ended = Instant::now() + Duration::from_secs(20);
@@ -38,8 +38,8 @@ async fn a_write_that_waits_for_one_nobody_can_fence_ends_at_its_deadline() {
     assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, 4));
 }
 
-/// It was planned for a group that has become two since, and sent to the other half. That the first half is in a newer epoch
-/// says nothing of what was sent.
+/// The write was planned before a PG split, and then sent to the new PG. A newer epoch of the original PG does not
+/// fence it.
 #[tokio::test]
 async fn an_abandoned_write_is_fenced_in_the_group_that_it_was_sent_to() {
     let mut cluster = FakeCluster::start(2, 1).await;

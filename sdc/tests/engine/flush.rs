@@ -8,13 +8,13 @@ fn writeback(cluster: &FakeCluster, marks: Marks) -> Client {
     client_of(cluster, patience(), marks, true)
 }
 
-/// Another connection: with the same session, unless memory was lost.
+/// Opens another connection. It shares the session, unless unflushed writes were lost.
 fn connect(client: &Client) -> VolumeBackend {
     let volume = client.volume.volume();
     VolumeBackend::new(Arc::clone(volume), volume.session(&CancellationToken::new()), Open)
 }
 
-/// The groups that were flushed since the last look, each once.
+/// Returns the PGs flushed since the last call, with their volatility ids.
 fn flushed(cluster: &FakeCluster) -> Vec<(u32, u64)> {
     let mut flushes = std::mem::take(&mut cluster.shared().flushes);
     flushes.sort_unstable();

@@ -1,4 +1,4 @@
-//! The engine against fake SDSs that break, hold, refuse, damage, move and die.
+//! Tests of the IO engine against fake SDSs that disconnect, delay, refuse, corrupt, fail over and crash.
 //!
 //! Random tests print their seed and take one from `PFLEX_SEED`.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -31,7 +31,7 @@ const PROCESS: [u8; 16] = [5; 16];
 const VOLUME: VolumeId = VolumeId(9);
 const BLOCK: u64 = 4096;
 
-/// Tokens signed with the fake cluster's secret.
+/// A token source that signs with the fake cluster's secret.
 struct Issuer {
     shared: Arc<Mutex<Shared>>,
     next: AtomicU64,
@@ -84,7 +84,7 @@ fn client_of_boot(cluster: &FakeCluster, patience: Patience, marks: Marks, write
     Client { volume: VolumeBackend::new(volume, session, Open), engine, keeper, _tokens: shutdown.drop_guard() }
 }
 
-/// Short enough for tests, long enough for a busy machine.
+/// Timeouts that are short enough for tests and long enough for a busy machine.
 fn patience() -> Patience {
     Patience {
         io_deadline: Duration::from_secs(30),
@@ -95,7 +95,7 @@ fn patience() -> Patience {
 }
 
 impl Client {
-    /// The map says how many placement groups there are.
+    /// Updates the volume's PG count, as a new map would.
     fn told(&self, pg_count: u32) {
         let spec = self.volume.volume().spec();
         let layout = Layout { pg_count, ..spec.layout };
@@ -201,7 +201,7 @@ async fn without_any_copy_io_waits_and_the_deadline_ends_it() {
     cluster.publish();
     let started = Instant::now();
     let error = client.write(0, pattern(4096, 2)).await.unwrap_err();
-    assert!(matches!(&error, IoError::Failed(why) if why.contains("no copy")), "{error}");
+    assert!(matches!(&error, IoError::Failed(why) if why.contains("has no primary")), "{error}");
     assert!(started.elapsed() >= Duration::from_secs(5));
     cluster.promote(Some(DeviceId(1)));
     cluster.publish();
@@ -237,13 +237,13 @@ async fn what_an_older_token_does_not_allow_is_tried_with_a_newer_one() {
     assert!(matches!(error, IoError::NotAllowed(_)), "nor does any newer one allow it: {error}");
 }
 
-/// After an outage of the MDMs the first tokens of the new leader are newer than what an SDS has heard.
+/// After an MDM outage, the new leader's first tokens can reach an SDS before that SDS has heard from the leader.
 #[tokio::test]
 async fn a_newer_token_that_a_device_cannot_take_yet_holds_up_nothing() {
     let cluster = FakeCluster::start(1, 1).await;
     let client = client(&cluster, patience());
     client.write(0, pattern(4096, 1)).await.unwrap();
-    // It may have waited for its first token.
+    // The first write may have been retried while it waited for the first token.
     let retries = client.retries();
     cluster.shared().faults.behind = true;
     let auth = client.keeper.auth(VOLUME);
@@ -255,7 +255,7 @@ async fn a_newer_token_that_a_device_cannot_take_yet_holds_up_nothing() {
         assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, salt));
     }
     assert_eq!((cluster.shared().sessions, client.retries()), (1, retries), "in the session there was, each once");
-    // Now it has heard: the session is renewed.
+    // Once the device accepts the new token, the session is renewed.
     cluster.shared().faults.behind = false;
     while cluster.shared().sessions == 1 {
         client.write(0, pattern(4096, 7)).await.unwrap();
@@ -321,7 +321,7 @@ async fn allocation_survives_a_move_and_what_cannot_be_known_is_data() {
     assert!(matches!(client.volume.extents(range, 9).await, Err(IoError::Unmapped(_))));
 }
 
-/// 1,024 questions, 32 at a time: each with a deadline of its own would be 32 deadlines. The clock is the test's.
+/// 1,024 queries run 32 at a time, so a deadline per query would take 32 times as long. The test controls the clock.
 #[tokio::test(start_paused = true)]
 async fn a_question_about_many_chunks_that_nobody_answers_ends_at_one_deadline() {
     let cluster = FakeCluster::start(1, 1).await;
@@ -384,7 +384,7 @@ async fn overlapping_writes_of_this_client_over_a_chunk_border_are_not_mixed() {
     }
 }
 
-/// A client whose writes are held back is gone; another one writes the same bytes and is answered.
+/// A connection closes while its writes are delayed; another connection then writes the same bytes successfully.
 #[tokio::test]
 async fn a_write_that_was_held_back_never_comes_after_a_later_one_of_the_same_bytes() {
     for hangs_up in [false, true] {
@@ -416,7 +416,7 @@ async fn a_write_that_was_held_back_never_comes_after_a_later_one_of_the_same_by
     }
 }
 
-/// Or the devices, which remember so many operations of a client, would take no other write for as long.
+/// Devices remember a limited number of operations per client. A pinned low-water mark would block all other writes.
 #[tokio::test]
 async fn what_waits_in_a_full_pool_does_not_keep_the_devices_from_forgetting() {
     let cluster = FakeCluster::start(1, 1).await;
@@ -426,7 +426,7 @@ async fn what_waits_in_a_full_pool_does_not_keep_the_devices_from_forgetting() {
         let client = Arc::clone(&client);
         tokio::spawn(async move { client.write(offset, data).await })
     };
-    // In two chunks, and then some of the same bytes again.
+    // A write across two chunks, followed by an overlapping one.
     let full = write((1 << 20) - 8192, pattern(16384, 1));
     while client.volume.volume().waiting_for_room() < 16384 {
         tokio::task::yield_now().await;
@@ -465,7 +465,7 @@ async fn an_open_volume_follows_its_name_and_place_and_its_requests_keep_theirs(
     assert_eq!(client.read(0, 4096).await.unwrap(), vec![0; 4096], "the chunks of its new tree");
 }
 
-/// What random workers found wrong.
+/// The violations that a torture run found.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Findings {
     executed_twice: usize,
@@ -473,10 +473,10 @@ struct Findings {
     stale_reads: usize,
 }
 
-/// Workers, each alone on some blocks, write, abandon writes, read and compare, while everything goes wrong.
+/// Runs workers that write, abandon writes, read and compare, each on its own blocks, while faults are injected.
 ///
-/// An abandoned write may or may not be executed, but never after a later write of the same block was acknowledged: from
-/// then on reads return the later one.
+/// An abandoned write may or may not be executed, but never after a later write of the same block was acknowledged:
+/// from then on reads return the later one.
 async fn torture(seed: u64, faults: Faults, moves: bool) -> Findings {
     println!("PFLEX_SEED={seed}");
     let mut cluster = FakeCluster::start(2, seed).await;
@@ -500,7 +500,7 @@ async fn torture(seed: u64, faults: Faults, moves: bool) -> Findings {
                 if moves && random.random_range(0..3) == 0 {
                     let half = random.random_range(0..3);
                     let device = DeviceId(random.random_range(1..3));
-                    // Of the halves of groups that doubled one gets ahead of the other.
+                    // After a PG split, let the epoch of one half get ahead of the other's.
                     cluster.promote_some(device, |pg| half == 2 || pg.index.0 / PG_COUNT % 2 == half);
                 }
                 if moves && random.random_range(0..15) == 0 && cluster.shared().pg_count < 4 * PG_COUNT {
@@ -526,12 +526,12 @@ async fn torture(seed: u64, faults: Faults, moves: bool) -> Findings {
 async fn work(client: Arc<Client>, worker: u64, mut random: ChaCha8Rng) -> usize {
     let mut stale = 0;
     for round in 0..60_u64 {
-        // Two blocks of its own, in two chunks, so that a write of both has two parts.
+        // Each worker owns two blocks across a chunk boundary, so that a write of both has two parts.
         let offset = (worker + 1) * (1 << 20) * 2 - BLOCK;
         let value =
             |version: u64| (worker * 1000 + round * 10 + version).to_le_bytes().repeat((2 * BLOCK / 8) as usize);
         if random.random() {
-            // Abandoned: dropped somewhere on its way.
+            // Abandon the write by dropping it after a random delay.
             let patience = Duration::from_micros(random.random_range(0..5_000));
             let _ = tokio::time::timeout(patience, client.write(offset, value(1))).await;
         }
@@ -549,7 +549,7 @@ fn seed() -> u64 {
         .map_or_else(|_| rand::rng().random(), |text| text.parse().expect("PFLEX_SEED is a number"))
 }
 
-/// Whether a planted bug shows. That takes a race in real time, which a single run may miss.
+/// Whether a planted bug is detected. Detection depends on a real-time race, which a single run may miss.
 async fn is_found(faults: fn() -> Faults, count: fn(Findings) -> usize) -> bool {
     for seed in 0..10 {
         if count(torture(seed, faults(), false).await) > 0 {

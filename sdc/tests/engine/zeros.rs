@@ -1,4 +1,4 @@
-//! Zeros over zeros: asked for once at each device, and written nowhere (S13).
+//! Zeroing ranges that are already zeros takes one query per device and no write (S13).
 
 use pflex_proto::data::{WriteKind, ZEROS_SINCE};
 
@@ -7,7 +7,7 @@ use super::*;
 const MIB: u64 = 1 << 20;
 const HOLES: ZeroOptions = ZeroOptions { durability: Durability::Policy, keep_provisioned: false, only_if_fast: false };
 
-/// A cluster of two devices which lead half of the groups each.
+/// Starts a cluster of two devices, each the primary of half of the PGs.
 async fn cluster_that_speaks(version: u16) -> FakeCluster {
     let cluster = FakeCluster::start(2, 1).await;
     cluster.shared().speaks = version;
@@ -25,7 +25,7 @@ fn taken(cluster: &FakeCluster) -> (u64, Vec<(WriteKind, u32, bool)>) {
 async fn a_range_that_nothing_was_written_to_is_trimmed_and_zeroed_without_a_write() {
     let cluster = cluster_that_speaks(ZEROS_SINCE).await;
     let client = client(&cluster, patience());
-    // The most that one question is about, and more: NBD with extended headers trims a volume at once.
+    // The largest range of one query, and a larger one: with extended headers, NBD can trim a whole volume at once.
     for (length, questions) in [((4 << 30) - BLOCK, 2), (1 << 40, 2 * 256)] {
         client.volume.trim(ByteRange::new(5 * BLOCK, length), Durability::Stable).await.unwrap();
         assert_eq!(taken(&cluster), (questions, Vec::new()));
@@ -68,7 +68,7 @@ async fn an_older_release_is_sent_writes_and_leads_that_moved_are_found() {
     let client = client(&cluster, patience());
     client.write(7 * MIB, pattern(4096, 1)).await.unwrap();
     taken(&cluster);
-    // Behind the client's back, which asks again where they lead now.
+    // Swap the primaries without notifying the client, which must repeat its queries at the new ones.
     cluster.promote_some(DeviceId(1), |pg| pg.index.0 % 2 == 1);
     cluster.promote_some(DeviceId(2), |pg| pg.index.0 % 2 == 0);
     client.volume.trim(ByteRange::new(0, 50 * MIB), Durability::Policy).await.unwrap();

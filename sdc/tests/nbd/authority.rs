@@ -1,10 +1,10 @@
-//! Certificates for tests: an authority that is made on the spot, and what it signs.
+//! A throwaway CA that issues certificates for TLS tests.
 
 use std::path::Path;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-/// An authority, and what it signs.
+/// A self-signed CA.
 pub(crate) struct Authority {
     pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -20,7 +20,7 @@ impl Authority {
         Self { pem, issuer: Issuer::new(params, key) }
     }
 
-    /// Files as the tools name them, for a `client` or a `server`.
+    /// Writes the certificate files of a `client` or a `server` into `dir`, named as qemu and libnbd expect.
     pub(crate) fn sign(&self, dir: &Path, who: &str) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]).unwrap();

@@ -1,4 +1,5 @@
-//! Clients that break the protocol: told why where that is possible, closed, and nobody else notices.
+//! Protocol violations: the offending client gets an error where possible and is disconnected; other clients are
+//! unaffected.
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -7,7 +8,7 @@ use crate::client::*;
 use crate::device::{Server, is_closed};
 use crate::limits::resident_bytes;
 
-/// A client whom the others must not disturb.
+/// A well-behaved client that the offenders must not disturb.
 struct Witness(Client<TcpStream>);
 
 impl Witness {
@@ -32,7 +33,7 @@ async fn wrong_magic_ends_that_connection_alone() {
         assert!(is_closed(&mut client.stream).await, "{bytes:?}");
         witness.looks().await;
     }
-    // In the transmission phase, also the magic of the other form.
+    // In the transmission phase, the magic of the other header form is wrong too.
     for (form, magic) in [
         (Form::Simple, 0x21e4_1c71_u32),
         (Form::Structured, 0x21e4_1c71),
@@ -54,7 +55,7 @@ async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
     let server = Server::with_defaults().await;
     let mut witness = Witness::of(&server).await;
     let before = resident_bytes();
-    // Inside an option: a name longer than it, more requests or queries than there are.
+    // Lengths inside an option that exceed it: of the name, of the info requests, of the queries.
     let mut client = Client::greet(server.stream().await, 3).await;
     let huge = |mut data: Vec<u8>, at: usize, length: usize| {
         data[at..at + length].fill(0xff);
@@ -71,14 +72,14 @@ async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
         assert_eq!(client.option(kind, &data).await.last().unwrap().0, 0x8000_0003, "ERR_INVALID for {kind}");
     }
     client.go("demo").await.unwrap();
-    // An option that will never end.
+    // An option too long even to skip.
     for kind in [OPT_GO, OPT_LIST, 99] {
         let mut client = Client::greet(server.stream().await, 3).await;
         client.stream.write_all(&[b"IHAVEOPT", &kind.to_be_bytes()[..], &[0xff; 4]].concat()).await.unwrap();
         assert_eq!(client.option_reply(kind).await, 0x8000_0009, "ERR_TOO_BIG for {kind}");
         assert!(is_closed(&mut client.stream).await);
     }
-    // A payload that no server takes: closed before any of it is.
+    // An oversized payload closes the connection before any of it is read.
     for (form, length) in
         [(Form::Simple, u64::from(u32::MAX)), (Form::Structured, (32 << 20) + 1), (Form::Extended, u64::MAX)]
     {
@@ -89,7 +90,7 @@ async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
         assert!(is_closed(&mut client.stream).await, "{form:?} {length}");
         witness.looks().await;
     }
-    // Without a payload a length is only a number.
+    // A huge length without a payload gets an error reply, and the connection stays open.
     let mut client = server.open(Form::Extended).await;
     for kind in [READ, TRIM, WRITE_ZEROES, CACHE, BLOCK_STATUS] {
         assert_ne!(client.ask(kind, 0, 512, u64::MAX).await.error, 0, "{kind}");

@@ -1,4 +1,4 @@
-//! WRITE, TRIM, WRITE_ZEROES, FLUSH: flags, rights, errors, several connections.
+//! WRITE, TRIM, WRITE_ZEROES and FLUSH: flags, permissions, errors and multiple connections.
 
 use crate::client::*;
 use crate::device::{SIZE, Server};

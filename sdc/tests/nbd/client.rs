@@ -1,6 +1,7 @@
-//! A small NBD client that trusts nothing: it checks what a server MUST keep in every message it takes.
+//! A strict NBD client for tests: it checks every message against the MUST rules of the specification.
 //!
-//! Written for tests, by the protocol document and not by the server's code: numbers are repeated here on purpose.
+//! It is written from the specification, independently of the server's code, so the constants are duplicated on
+//! purpose.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
 use std::collections::HashMap;
@@ -42,7 +43,7 @@ pub(crate) const EOVERFLOW: u32 = 75;
 pub(crate) const ENOTSUP: u32 = 95;
 pub(crate) const ESHUTDOWN: u32 = 108;
 
-/// The context's flags for a hole that reads as zeros.
+/// The `base:allocation` flags of a hole that reads as zeros.
 pub(crate) const HOLE: u64 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +61,7 @@ pub(crate) enum Chunk {
     Status(u32, Vec<(u64, u64)>),
 }
 
-/// A whole reply.
+/// A complete reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) error: u32,
@@ -69,7 +70,7 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// The bytes of a read from `offset`.
+    /// Assembles the data of a read that started at `offset`.
     pub(crate) fn bytes(&self, offset: u64, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];
         for chunk in &self.chunks {
@@ -81,7 +82,7 @@ impl Answer {
         bytes
     }
 
-    /// The extents of a status: (length, flags).
+    /// Returns the extents of a BLOCK_STATUS reply as (length, flags).
     pub(crate) fn extents(&self) -> Vec<(u64, u64)> {
         match &self.chunks[..] {
             [Chunk::Status(_, extents)] => extents.clone(),
@@ -98,7 +99,7 @@ struct Asked {
     length: u64,
 }
 
-/// A connection.
+/// One NBD connection.
 pub(crate) struct Client<S> {
     pub(crate) stream: S,
     pub(crate) form: Form,
@@ -108,12 +109,12 @@ pub(crate) struct Client<S> {
     pending: HashMap<u64, Asked>,
     partial: HashMap<u64, Answer>,
     contexts: Vec<u32>,
-    /// The longest chunk a reply may have: the maximum payload, where one was advertised, and a header.
+    /// The longest reply chunk allowed: the advertised maximum payload plus a header.
     pub(crate) longest_chunk: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
-    /// Takes the greeting and answers it with these flags.
+    /// Reads the server's greeting and answers with these client flags.
     pub(crate) async fn greet(mut stream: S, flags: u32) -> Self {
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting).await.unwrap();
@@ -133,7 +134,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    /// Past the whole handshake in one form, with `base:allocation` where that is possible.
+    /// Completes the handshake with the given reply form, selecting `base:allocation` if the form allows it.
     pub(crate) async fn open(stream: S, name: &str, form: Form) -> Self {
         let mut client = Self::greet(stream, 3).await;
         match form {
@@ -158,12 +159,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.stream.write_all(&bytes).await.unwrap();
     }
 
-    /// All replies to an option, up to the final one.
+    /// Sends an option and returns all its replies, including the final one.
     pub(crate) async fn option(&mut self, kind: u32, data: &[u8]) -> Vec<(u32, Vec<u8>)> {
         self.try_option(kind, data).await.expect("the connection ended")
     }
 
-    /// The same, or nothing at the end of the connection.
+    /// Like [`Self::option`], but returns `None` if the connection closes.
     pub(crate) async fn try_option(&mut self, kind: u32, data: &[u8]) -> Option<Vec<(u32, Vec<u8>)>> {
         let bytes = [b"IHAVEOPT", &kind.to_be_bytes()[..], &(data.len() as u32).to_be_bytes(), data].concat();
         self.stream.write_all(&bytes).await.ok()?;
@@ -185,7 +186,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    /// The one reply to an option that was sent in part, without what it says.
+    /// Reads the single reply to a partly sent option, and returns its type.
     pub(crate) async fn option_reply(&mut self, kind: u32) -> u32 {
         assert_eq!(self.stream.read_u64().await.unwrap(), 0x0003_e889_0455_65a9);
         assert_eq!(self.stream.read_u32().await.unwrap(), kind, "a reply repeats its option");
@@ -195,7 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         reply
     }
 
-    /// Enters the transmission phase; else the error.
+    /// Sends GO to enter the transmission phase; returns the error reply's type on failure.
     pub(crate) async fn go(&mut self, name: &str) -> Result<(), u32> {
         let replies = self.option(OPT_GO, &export(name, &[])).await;
         if replies.last().unwrap().0 != 1 {
@@ -212,7 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         Ok(())
     }
 
-    /// The bytes of a request, whose reply will be expected.
+    /// Encodes a request and registers it as awaiting a reply. Returns its cookie and bytes.
     pub(crate) fn request(
         &mut self,
         kind: u16,
@@ -240,7 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         (cookie, bytes)
     }
 
-    /// Sends a request. With extended headers the flag for a payload is set where there is one.
+    /// Sends a request. With extended headers, PAYLOAD_LEN is set if there is a payload.
     pub(crate) async fn send(&mut self, kind: u16, flags: u16, offset: u64, length: u64, payload: &[u8]) -> u64 {
         let announces = self.form == Form::Extended && !payload.is_empty();
         let flags = if announces { flags | PAYLOAD_LEN } else { flags };
@@ -249,7 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         cookie
     }
 
-    /// Sends a request and takes its reply.
+    /// Sends a request and waits for its reply.
     pub(crate) async fn ask(&mut self, kind: u16, flags: u16, offset: u64, length: u64) -> Answer {
         let cookie = self.send(kind, flags, offset, length, &[]).await;
         let (answered, answer) = self.answer().await;
@@ -257,7 +258,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         answer
     }
 
-    /// Writes bytes; the error number.
+    /// Writes `data`, and returns the reply's error number.
     pub(crate) async fn write(&mut self, offset: u64, data: &[u8]) -> u32 {
         let cookie = self.send(WRITE, 0, offset, data.len() as u64, data).await;
         let (answered, answer) = self.answer().await;
@@ -265,19 +266,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         answer.error
     }
 
-    /// Reads bytes.
     pub(crate) async fn read(&mut self, offset: u64, length: usize) -> Vec<u8> {
         let answer = self.ask(READ, 0, offset, length as u64).await;
         assert_eq!(answer.error, 0, "{}", answer.why);
         answer.bytes(offset, length)
     }
 
-    /// The next reply that is complete, with its cookie.
+    /// Returns the next complete reply, with its cookie.
     pub(crate) async fn answer(&mut self) -> (u64, Answer) {
         self.try_answer().await.expect("the connection ended")
     }
 
-    /// The same, or nothing at the end of the connection.
+    /// Like [`Self::answer`], but returns `None` if the connection closes.
     pub(crate) async fn try_answer(&mut self) -> Option<(u64, Answer)> {
         loop {
             let magic = self.stream.read_u32().await.ok()?;
@@ -365,7 +365,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         Some((cookie, answer))
     }
 
-    /// The rules for a reply as a whole.
+    /// Asserts the rules that apply to a complete reply.
     fn check(&self, asked: Asked, answer: &Answer) {
         if asked.kind == READ && answer.error == 0 {
             let mut parts: Vec<_> = answer.chunks.iter().map(extent_of).collect();
@@ -408,7 +408,7 @@ fn context_of(chunk: &Chunk) -> u32 {
     }
 }
 
-/// The data of INFO and GO.
+/// Encodes the data of INFO and GO.
 pub(crate) fn export(name: &str, requests: &[u16]) -> Vec<u8> {
     let mut data = (name.len() as u32).to_be_bytes().to_vec();
     data.extend(name.as_bytes());
@@ -417,7 +417,7 @@ pub(crate) fn export(name: &str, requests: &[u16]) -> Vec<u8> {
     data
 }
 
-/// The data of LIST_META_CONTEXT and SET_META_CONTEXT.
+/// Encodes the data of LIST_META_CONTEXT and SET_META_CONTEXT.
 pub(crate) fn meta(name: &str, queries: &[&str]) -> Vec<u8> {
     let mut data = (name.len() as u32).to_be_bytes().to_vec();
     data.extend(name.as_bytes());

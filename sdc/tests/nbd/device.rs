@@ -1,4 +1,4 @@
-//! A device whose requests a test can see, hold up and fail.
+//! A block device whose requests a test can inspect, block and fail.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,16 +18,16 @@ use crate::client::{Client, Form};
 
 pub(crate) const SIZE: u64 = 64 << 20;
 
-/// Memory with a gate and a record.
+/// An in-memory device that logs its requests.
 pub(crate) struct Device {
     memory: MemoryBackend,
-    /// Each request takes a place and gives it back.
+    /// Each request briefly takes a permit, so a test blocks requests by removing all permits.
     pub(crate) gate: Semaphore,
-    /// What was asked, in words.
+    /// A description of each request received.
     pub(crate) asked: Mutex<Vec<String>>,
-    /// What every request fails with.
+    /// If set, every request fails with this error.
     pub(crate) broken: Mutex<Option<IoError>>,
-    /// Bytes of writes that wait because there is no space.
+    /// The bytes reported as waiting for space in a full pool.
     pub(crate) waiting: AtomicUsize,
 }
 
@@ -81,12 +81,12 @@ impl BlockBackend for Device {
     }
 }
 
-/// One device under two names: `demo`, and `frozen` read-only.
+/// One device under two export names: `demo`, and the read-only `frozen`.
 pub(crate) struct Offer {
     pub(crate) device: Arc<Device>,
     pub(crate) size: AtomicU64,
     pub(crate) ended: CancellationToken,
-    /// Further names in the list.
+    /// The number of extra names in the export list.
     pub(crate) listed: usize,
 }
 
@@ -115,7 +115,7 @@ impl Exports for Offer {
     }
 }
 
-/// A server of it.
+/// An NBD server over the fake device.
 pub(crate) struct Server {
     pub(crate) address: std::net::SocketAddr,
     pub(crate) offer: Arc<Offer>,
@@ -162,12 +162,12 @@ impl Server {
         Client::open(self.stream().await, name, form).await
     }
 
-    /// What the device was asked since the last call.
+    /// Returns the requests that the device received since the last call.
     pub(crate) fn asked(&self) -> Vec<String> {
         std::mem::take(&mut *self.offer.device.asked.lock().unwrap())
     }
 
-    /// Waits until the device was asked so many things more.
+    /// Waits until the device has received `count` more requests.
     pub(crate) async fn has_begun(&self, mut count: usize) {
         while count > 0 {
             count = count.saturating_sub(self.asked().len());
@@ -175,7 +175,7 @@ impl Server {
         }
     }
 
-    /// Closes the gate for all requests that come now.
+    /// Blocks all new requests in the device.
     pub(crate) fn hold(&self) {
         self.offer.device.gate.forget_permits(Semaphore::MAX_PERMITS);
     }
@@ -185,7 +185,7 @@ impl Server {
     }
 }
 
-/// Waits for the end of a connection; whether it came without another byte.
+/// Waits until the connection closes. Returns whether it closed without further data.
 pub(crate) async fn is_closed(stream: &mut TcpStream) -> bool {
     use tokio::io::AsyncReadExt as _;
     let mut rest = Vec::new();

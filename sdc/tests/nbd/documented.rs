@@ -1,4 +1,5 @@
-//! docs/nbd.md against what there is: each test that it names exists, and its table of differences is the test's own.
+//! Checks docs/nbd.md against the code: each test that it names exists, and its table of differences matches
+//! `differences.in`.
 
 use std::path::Path;
 
@@ -17,12 +18,12 @@ fn sources(dir: &Path, all: &mut String) {
     }
 }
 
-/// What stands between backquotes in the rows of tables.
+/// Returns the backquoted text in table rows.
 fn quoted(document: &str) -> impl Iterator<Item = &str> {
     document.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split('`').skip(1).step_by(2))
 }
 
-/// Tests have long names of small letters; nothing else in the tables has.
+/// Only test names are lower-case identifiers with three or more underscores.
 fn is_test(name: &str) -> bool {
     let is_name = name.chars().all(|letter| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '_');
     is_name && name.matches('_').count() >= 3

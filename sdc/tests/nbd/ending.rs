@@ -49,7 +49,7 @@ async fn a_device_that_is_unmapped_under_a_request_is_eshutdown() {
     }
 }
 
-/// A client that reconnects sends again what has no answer; an error would reach its application.
+/// A reconnecting client resends unanswered requests, whereas an error reply would reach its application.
 #[tokio::test]
 async fn a_server_that_ends_answers_what_runs_and_nothing_else() {
     let server = Server::with_defaults().await;
@@ -89,7 +89,7 @@ async fn what_waits_for_room_when_the_server_ends_is_not_begun() {
     let server = Server::with_defaults().await;
     let mut client = server.open(Form::Structured).await;
     server.hold();
-    // Two of the largest are under way; the third has been read, and waits.
+    // Two maximum-size requests are in flight; the third has been parsed, and waits for memory.
     for nth in 0..3 {
         client.send(READ, 0, nth, 32 << 20, &[]).await;
     }
@@ -108,7 +108,7 @@ async fn what_does_not_finish_in_time_is_closed_without_an_answer() {
     let limits = ServerLimits { drain_timeout: Duration::from_millis(300), ..ServerLimits::default() };
     let server = Server::start(limits, 0).await;
     let (mut waiting, mut slow) = (server.open(Form::Structured).await, server.open(Form::Simple).await);
-    // Its reply is longer than what sockets hold, and half-sent when the time is over.
+    // This reply exceeds the socket buffers, so it is only partly sent when the drain timeout expires.
     let sent = slow.send(READ, 0, 0, 32 << 20, &[]).await;
     slow.stream.peek(&mut [0]).await.unwrap();
     server.asked();
@@ -182,7 +182,7 @@ async fn abort_is_answered_with_ack_even_with_data() {
         assert_eq!(client.option(OPT_ABORT, data).await, [(1, vec![])]);
         assert!(is_closed(&mut client.stream).await);
     }
-    // A client that does not wait for the answer harms nobody.
+    // A client may also close without waiting for the ACK.
     let mut client = Client::greet(server.stream().await, 3).await;
     client.send_option(OPT_ABORT, &[]).await;
     drop(client);

@@ -1,6 +1,6 @@
-//! Whatever bytes come: no panic, no lost connection of others, the server goes on.
+//! Fuzzing: no input from one client may panic the server or disturb another connection.
 //!
-//! Random bytes, and honest conversations with damage in them. The seed is printed and taken from `PFLEX_SEED`.
+//! The inputs are random bytes and corrupted valid sessions. The seed is printed, and taken from `PFLEX_SEED`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::client::*;
 use crate::device::Server;
 
-/// An honest conversation, as bytes.
+/// Returns the client's bytes of a valid random session.
 fn conversation(random: &mut ChaCha8Rng) -> Vec<u8> {
     let mut bytes = b"\0\0\0\x03".to_vec();
     let mut option = |kind: u32, data: &[u8]| {
@@ -69,10 +69,10 @@ async fn no_bytes_a_client_can_send_disturb_another_one() {
         }
         bytes.truncate(random.random_range(0..=bytes.len()));
         let mut stream = server.stream().await;
-        // Both ways at once: a server that waits for its reader must not hang this writer.
+        // Read and write concurrently, so that a server blocked on sending cannot deadlock this writer.
         let (mut from, mut to) = stream.split();
         let writing = async {
-            // It may have closed already.
+            // The server may have closed the connection already.
             let _ = to.write_all(&bytes).await;
             let _ = to.shutdown().await;
         };

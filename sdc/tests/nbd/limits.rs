@@ -1,4 +1,4 @@
-//! Bounds: handshakes, connections, bytes of all connections, clients that do not read.
+//! Resource limits: handshakes, connections, total buffer memory, and clients that do not read their replies.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ async fn ten_thousand_silent_connections_starve_nobody() {
             assert_eq!(working.write(nth, b"still served").await, 0);
             let mut new = server.open(Form::Structured).await;
             assert_eq!(new.read(nth, 5).await, b"still", "a new client comes in between");
-            // Descriptors of this side: those the server has let go are of no use.
+            // Free this side's file descriptors for connections that the server has evicted.
             silent.drain(..silent.len() - 100);
         }
     }
     let held: usize = server.nbd.connections();
     assert!(held <= 64 + 25, "{held} connections");
-    // The oldest were let go, the newest are still in theirs.
+    // The oldest connections were evicted; the newest are still in their handshake.
     let mut oldest = silent.remove(0);
     let mut greeting = [0; 18];
     drop(oldest.read_exact(&mut greeting).await);
@@ -58,7 +58,7 @@ async fn pipelined_lists_that_nobody_reads_hold_no_memory_and_end_at_the_deadlin
     let server = Server::start(limits, 20_000).await;
     let mut stream = server.stream().await;
     stream.write_all(b"\0\0\0\x03").await.unwrap();
-    // 4,000 lists of a MiB each would be 4 GiB; sending stops where TCP stops it.
+    // 4,000 lists of 1 MiB each would be 4 GiB; TCP backpressure must stop the server first.
     let lists = b"IHAVEOPT\0\0\0\x03\0\0\0\0".repeat(4_000);
     let before = resident_bytes();
     let _ = tokio::time::timeout(Duration::from_secs(3), stream.write_all(&lists)).await;
@@ -88,7 +88,7 @@ async fn a_trim_is_read_though_the_writes_before_it_wait_for_the_space_that_it_m
     let mut client = server.open(Form::Structured).await;
     server.hold();
     server.offer.device.waiting.store(64 << 20, std::sync::atomic::Ordering::Relaxed);
-    // As much as a connection may have under way.
+    // Fill the connection's limit of bytes in flight.
     for nth in 0..2 {
         client.send(WRITE, 0, nth * (32 << 20), 32 << 20, &vec![1; 32 << 20]).await;
     }
@@ -119,12 +119,12 @@ async fn clients_that_never_read_are_bounded_and_hold_up_nobody() {
         }
         deaf.push(client);
     }
-    // Small requests need nothing of the pool.
+    // Small requests do not use the shared memory pool.
     let mut small = server.open(Form::Structured).await;
     for nth in 0..200 {
         assert_eq!(small.read(nth * 4096, 4096).await, [5; 4096]);
     }
-    // Large ones get their part when those who keep it without reading are closed.
+    // Large requests get memory once the clients that hold it without reading are disconnected.
     let mut large = server.open(Form::Structured).await;
     let served = tokio::time::timeout(Duration::from_secs(60), large.ask(READ, 0, 0, 32 << 20)).await;
     assert_eq!(served.expect("never served").error, 0);
@@ -153,7 +153,7 @@ async fn a_payload_that_trickles_in_gives_way_to_those_who_wait() {
     tokio::time::timeout(Duration::from_secs(30), both).await.expect("the slow one is closed, the other served");
 }
 
-/// Memory of this process, which is the server's and the client's.
+/// Returns the resident memory of this process, which runs both server and client.
 pub(crate) fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/statm").unwrap();
     status.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096

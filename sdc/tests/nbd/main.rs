@@ -1,4 +1,5 @@
-//! The rules that an NBD server must keep, over real sockets: each test is named after its rule (docs/nbd.md has the table).
+//! NBD conformance tests over real sockets. Each test is named after the rule that it checks (see the table in
+//! docs/nbd.md).
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod breaches;

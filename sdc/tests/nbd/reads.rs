@@ -5,7 +5,7 @@ use crate::device::{SIZE, Server};
 
 const MIB: u64 = 1 << 20;
 
-/// Data in [1 MiB, 2 MiB), holes around it.
+/// Opens the export and writes data to [1 MiB, 2 MiB), leaving holes around it.
 async fn sparse(server: &Server, form: Form) -> Client<tokio::net::TcpStream> {
     let mut client = server.open(form).await;
     assert_eq!(client.write(MIB, &vec![7; MIB as usize]).await, 0);

@@ -1,4 +1,4 @@
-//! BLOCK_STATUS: 32 and 64 bits, REQ_ONE, what errors become.
+//! BLOCK_STATUS: 32-bit and 64-bit replies, REQ_ONE, and error handling.
 
 use crate::client::*;
 use crate::device::{SIZE, Server};
@@ -31,7 +31,7 @@ async fn req_one_returns_exactly_one_extent_inside_the_request() {
 async fn a_reply_has_a_bounded_number_of_extents_and_makes_progress() {
     let server = Server::with_defaults().await;
     let mut client = server.open(Form::Extended).await;
-    // Every other block of the whole device: 8,192 extents of each state.
+    // Write every other block of the device, which gives 8,192 extents of each state.
     for block in (0..SIZE / 4096).step_by(2) {
         assert_eq!(client.write(block * 4096, &[1; 4096]).await, 0);
     }

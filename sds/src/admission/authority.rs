@@ -54,7 +54,7 @@ impl Authority {
         now: Surroundings<'_>,
     ) -> Result<Self, Refused> {
         if token.plan.is_some() {
-            let what = format!("token {}: for one operation, not for a session", token.id);
+            let what = format!("token {}: a per-IO token cannot open a session", token.id);
             return Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, what));
         }
         Self::taken(token, cluster, (sdc, process), volume, now)
@@ -75,17 +75,21 @@ impl Authority {
         let id = token.id;
         let no =
             |what: &str| Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, format!("token {id}: {what}")));
-        let Some(plan) = token.plan else { return no("not for one operation") };
+        let Some(plan) = token.plan else { return no("not a per-IO token") };
         if plan.device != own.device {
-            return no("for another device");
+            return no("issued for another device");
         }
         if plan.operation != operation {
-            return no("for another operation");
+            return no("issued for another operation");
         }
         if plan.incarnation != own.incarnation {
             // The token was issued before the MDM knew of this incarnation, and the next one will be valid. Return a
             // retryable error, so that the client keeps its session token, which is still good.
-            return Err((RefusalCode::NotReady, format!("token {id} is for another life of the device")).into());
+            return Err((
+                RefusalCode::NotReady,
+                format!("token {id} was issued for another incarnation of the device"),
+            )
+                .into());
         }
         Self::taken(token, owner.cluster, (owner.sdc, owner.process), owner.volume, now)
     }
@@ -101,13 +105,13 @@ impl Authority {
             Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, format!("token {}: {what}", token.id)))
         };
         if token.cluster != cluster {
-            return no("of another cluster");
+            return no("issued by another cluster");
         }
         if token.sdc != sdc || token.process != process {
             return no("issued to another client or process");
         }
         if token.volume != volume {
-            return no("for another volume");
+            return no("issued for another volume");
         }
         let authority = Self { token };
         authority.is_in_force(now)?;
@@ -127,7 +131,7 @@ impl Authority {
     pub(crate) fn is_in_force<'a>(&self, now: Surroundings<'a>) -> Result<&'a VolumeInfo, Refused> {
         let heard = now.heard.ok_or((
             RefusalCode::NotReady,
-            "no MDM leader was heard since this process started, so the time is not known".into(),
+            "cannot check token expiry: this server has not reached an MDM leader since it started".into(),
         ))?;
         let id = self.token.id;
         if heard.now() >= self.token.expires {
@@ -135,13 +139,21 @@ impl Authority {
         }
         let Some(volume) = now.map.volumes.get(&self.token.volume) else {
             // The volume was deleted, or is newer than this server's map. Either way the client gets a new token.
-            return Err((RefusalCode::TokenExpired, format!("volume {} is not in the map", self.token.volume)).into());
+            return Err((
+                RefusalCode::TokenExpired,
+                format!("volume {} is not in this server's cluster map", self.token.volume),
+            )
+                .into());
         };
         if volume.epoch > self.token.volume_epoch {
             return Err(Refused::flawed(Flaw::Revoked, RefusalCode::TokenExpired, format!("token {id} was revoked")));
         }
         if volume.epoch < self.token.volume_epoch {
-            return Err((RefusalCode::NotReady, "this server has not heard of the volume's epoch yet".into()).into());
+            return Err((
+                RefusalCode::NotReady,
+                "this server's cluster map does not have the volume's new epoch yet".into(),
+            )
+                .into());
         }
         Ok(volume)
     }
@@ -160,7 +172,7 @@ impl Authority {
             return Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, why));
         }
         if !self.is_for(io, intent) {
-            let why = format!("token {} is for another operation than this one", self.token.id);
+            let why = format!("token {} was issued for another operation", self.token.id);
             return Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAllowed, why));
         }
         Ok(self.covers(volume, io, intent, now)?)
@@ -188,54 +200,63 @@ impl Authority {
         }
         // Removing a right raises the volume's epoch, and this token has the epoch known here. So if the token names a
         // mapping or size that the map lacks, the map is behind.
-        let behind = |what| Err((RefusalCode::NotReady, format!("this server has not heard of {what} yet")));
+        let behind = |what| Err((RefusalCode::NotReady, format!("this server's cluster map does not have {what} yet")));
         let mapped_rw = volume.mapping(self.token.sdc).is_some_and(|mapping| mapping.access == Access::ReadWrite);
         if intent == Intent::Write && !mapped_rw {
-            return behind("the mapping");
+            return behind("the read-write mapping");
         }
         if intent == Intent::Flush {
             return if (io.offset, io.length) != (0, 0) {
-                Err((RefusalCode::BadRange, "a flush has no range".into()))
+                Err((RefusalCode::BadRange, "a flush must not have a range".into()))
             } else if io.pg.pool != volume.pool && volume.layers.is_plain() {
                 // A volume with layers may have moved, and its client may still need to flush the old pool (S14).
-                Err((RefusalCode::BadRequest, format!("placement group {} is of another pool", io.pg)))
+                Err((RefusalCode::BadRequest, format!("placement group {} belongs to another pool", io.pg)))
             } else {
                 Ok(())
             };
         }
         if self.token.mode == TokenMode::PerIo && self.token.plan.is_none() {
-            let what = "the volume is in per-io mode: each operation needs a token of its own";
+            let what = "the volume is in per-io mode: each operation needs its own token";
             return Err((RefusalCode::NoOperationToken, what.into()));
         }
         if !io.range_is_valid() {
-            return Err((RefusalCode::BadRange, format!("{}+{} is not inside a chunk", io.offset, io.length)));
+            return Err((RefusalCode::BadRange, format!("range {}+{} is not inside a chunk", io.offset, io.length)));
         }
         let from =
             io.chunk.index.0.checked_mul(u64::from(CHUNK_SIZE)).and_then(|start| start.checked_add(io.offset.into()));
         let to = from.and_then(|from| from.checked_add(io.length.into()));
         let (Some(from), Some(to)) = (from, to) else {
-            return Err((RefusalCode::BadRange, "beyond any volume".into()));
+            return Err((RefusalCode::BadRange, "the offset exceeds the maximum volume size".into()));
         };
         if to > volume.size.0 && to <= self.token.to.0 {
-            return behind("the volume's size");
+            return behind("the volume's new size");
         }
         if to > volume.size.0 {
-            return Err((RefusalCode::BadRange, format!("bytes {from}..{to} are beyond the volume")));
+            return Err((RefusalCode::BadRange, format!("bytes {from}..{to} are beyond the end of the volume")));
         }
         if ByteOffset(from) < self.token.from || ByteOffset(to) > self.token.to {
             // The volume has grown since the token was issued; a newer token covers the range.
-            return Err((RefusalCode::TokenExpired, format!("token {} does not cover {from}..{to}", self.token.id)));
+            return Err((
+                RefusalCode::TokenExpired,
+                format!("token {} does not cover bytes {from}..{to}", self.token.id),
+            ));
         }
         if io.chunk.vtree != volume.vtree && !volume.layers.is_plain() {
-            return Err((RefusalCode::NotReady, "the volume has moved, and one of us has not heard of it yet".into()));
+            return Err((
+                RefusalCode::NotReady,
+                "the volume has moved; the client or this server has an outdated cluster map".into(),
+            ));
         }
         if io.chunk.vtree != volume.vtree || io.chunk.layer != volume.layer {
-            return Err((RefusalCode::BadRequest, "the chunk is not of this volume".into()));
+            return Err((RefusalCode::BadRequest, "the chunk does not belong to this volume".into()));
         }
         let here = now.map.pg_of(volume, io.chunk.index);
         if here != Some(io.pg) && could_be(volume, io) {
             // Either the client or this server does not know of a PG split yet (S25).
-            return Err((RefusalCode::WrongEpoch, format!("chunk {} is in another placement group by now", io.chunk)));
+            return Err((
+                RefusalCode::WrongEpoch,
+                format!("chunk {} is in another placement group after a PG split", io.chunk),
+            ));
         }
         if here != Some(io.pg) {
             return Err((RefusalCode::BadRequest, format!("chunk {} is not in placement group {}", io.chunk, io.pg)));

@@ -30,7 +30,10 @@ use std::time::Duration;
 
 #[cfg(test)]
 use pflex_common::clock::LEADS_UNANSWERED;
-use pflex_common::clock::{LogTimeFollower, MonotonicTime};
+use pflex_common::{
+    clock::{LogTimeFollower, MonotonicTime},
+    display::format_duration,
+};
 use pflex_proto::{data::RefusalCode, ids::LogTime, token::Token};
 
 /// No session opens if the last MDM timestamp is older than this, which is a token's lifetime (S21).
@@ -72,11 +75,14 @@ impl Heard {
     /// `NotReady`: the client keeps its token and retries, here or at another replica.
     pub(super) fn places(self, token: &Token) -> Result<(), (RefusalCode, String)> {
         if self.age > HEARD_WITHIN {
-            let why = format!("no MDM leader was heard for {} s, so revocations may be missed", self.age.as_secs());
+            let why = format!(
+                "no contact with an MDM leader for {}, so token revocations may be missed",
+                format_duration(self.age)
+            );
             return Err((RefusalCode::NotReady, why));
         }
         if token.issued.0 > self.stamp.0.saturating_add(AHEAD.as_millis() as u64) {
-            let why = format!("token {} is newer than what was last heard from an MDM leader", token.id);
+            let why = format!("token {} is newer than this server's last contact with an MDM leader", token.id);
             return Err((RefusalCode::NotReady, why));
         }
         Ok(())

@@ -92,7 +92,7 @@ impl Sessions {
         let (token, token_key) = token::verify(&request.token, &self.secrets).map_err(|error| unverified(&error))?;
         let authority = Authority::new(token, self.cluster, sdc, process, request.volume, now)?;
         if request.generation.process != process {
-            let why = "the generation names another process";
+            let why = "the session generation belongs to another process";
             return Err(Refused::flawed(Flaw::Foreign, RefusalCode::NotAuthentic, why));
         }
         if let Some(old) = request.renews {
@@ -107,7 +107,7 @@ impl Sessions {
             return Err((RefusalCode::Busy, "too many sessions on this connection".into()).into());
         }
         let retires = self.generations.open(sdc, request.volume, request.generation).map_err(|Superseded| {
-            (RefusalCode::StaleGeneration, "a newer generation of this client and volume is open".into())
+            (RefusalCode::StaleGeneration, "this client has opened a newer session for the volume".into())
         })?;
         if retires {
             self.open.retain(|_, session| (session.sdc, session.volume) != (sdc, request.volume));
@@ -149,12 +149,12 @@ impl Sessions {
             return Err(Refused::flawed(Flaw::Forged, RefusalCode::NotAuthentic, why));
         }
         if io.session_sequence <= session.last_sequence {
-            let why = "the request's sequence came before";
+            let why = "replayed request: its sequence number was already used";
             return Err(Refused::flawed(Flaw::Replayed, RefusalCode::NotAuthentic, why));
         }
         session.last_sequence = io.session_sequence;
         if !self.generations.is_newest(session.sdc, session.volume, session.generation) {
-            return Err((RefusalCode::StaleGeneration, "a newer generation is open".into()).into());
+            return Err((RefusalCode::StaleGeneration, "this session was superseded by a newer one".into()).into());
         }
         let authority = match brings {
             None => session.authority.clone(),

@@ -48,13 +48,17 @@ impl UsedTokens {
     pub(super) fn take(&mut self, token: &Token, heard: Option<Heard>) -> Result<(), Refused> {
         self.prune(heard);
         if self.ids.contains(&token.id) {
-            let why = format!("token {} was used before", token.id);
+            let why = format!("token {} was already used", token.id);
             return Err(Refused::flawed(Flaw::Replayed, RefusalCode::NotAllowed, why));
         }
         let own = self.by_sdc.get(&token.sdc).copied().unwrap_or(0);
         let left = self.room - self.ids.len();
         if own >= left {
-            let why = format!("SDC {} used {own} tokens within a minute, and there is room for {left} more", token.sdc);
+            let why = format!(
+                "too many per-IO tokens: client {} used {own} within a minute, and the replay table has {left} \
+                 free entries",
+                token.sdc
+            );
             return Err((RefusalCode::Busy, why).into());
         }
         self.ids.insert(token.id);

@@ -41,7 +41,7 @@ pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
                 tokio::spawn(async move {
                     let greeted = tokio::select! {
                         greeted = greet(&server, stream) => greeted,
-                        () = slot.ended() => Err(anyhow::anyhow!("evicted: too many connections have not greeted")),
+                        () = slot.ended() => Err(anyhow::anyhow!("evicted: too many pending handshakes")),
                     };
                     match greeted {
                         Ok(()) => {}
@@ -50,7 +50,7 @@ pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
                         Err(error) if is_forbidden(&error) => {
                             warn!(%peer, error = format!("{error:#}"), "a data-plane connection was refused");
                         }
-                        Err(error) => debug!(%peer, %error, "a data-plane connection was not taken"),
+                        Err(error) => debug!(%peer, %error, "a data-plane connection failed during the handshake"),
                     }
                 });
             }
@@ -85,13 +85,13 @@ async fn greet(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
         anyhow::Ok((reader, frame))
     };
     let (reader, frame) = tokio::time::timeout(GREETING_TIMEOUT, greeting).await??;
-    let frame = frame.ok_or_else(|| anyhow::anyhow!("closed before it greeted"))?;
-    anyhow::ensure!(frame.header.kind == FrameKind::Hello, "the first frame is {:?}", frame.header.kind);
+    let frame = frame.ok_or_else(|| anyhow::anyhow!("connection closed before the handshake"))?;
+    anyhow::ensure!(frame.header.kind == FrameKind::Hello, "expected a Hello frame, got {:?}", frame.header.kind);
     let hello: Hello = frame.message()?;
     let request_id = frame.header.request_id;
     let (mut stream, leftover) = reader.into_parts();
     if let Some(member) = certified(&stream).filter(|member| !speaks_for(member, &hello.peer)) {
-        let why = format!("a certificate of {member} is shown by somebody who says to be {:?}", hello.peer);
+        let why = format!("the peer presented the certificate of {member} but claims to be {:?}", hello.peer);
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why).into());
     }
     if !frame.payload.is_empty() {
@@ -111,7 +111,7 @@ async fn greet(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
     // The socket moves to the data thread's own reactor.
     let stream = Leaving::new(stream)?;
     let accepted = Command::Accepted(Accepted { stream, hello, request_id, leftover });
-    anyhow::ensure!(device.offer(accepted), "device {} is too busy to take connections", device.own.device);
+    anyhow::ensure!(device.offer(accepted), "device {} is too busy to accept connections", device.own.device);
     Ok(())
 }
 

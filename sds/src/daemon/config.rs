@@ -6,6 +6,7 @@ use pflex_common::{
     busy_poll::{BUSY_POLL_US, MOST_BUSY_POLL_US},
     net::{Endpoint, Port, Written, ports},
     registration::{is_legal_name, quoted},
+    size::format_size,
 };
 use serde::{Deserialize, Serialize};
 
@@ -124,7 +125,10 @@ pub enum ConfigError {
     #[error("there are {0} `[[device]]` entries; give 1 to {MOST_DEVICES}")]
     Devices(usize),
     /// A device is below the minimum size.
-    #[error("device {path} has `size_bytes` {size}; give at least {LEAST_SIZE_BYTES}")]
+    #[error(
+        "device {path} is too small: `size_bytes` is {size}; give at least {LEAST_SIZE_BYTES} ({})",
+        format_size(LEAST_SIZE_BYTES)
+    )]
     TooSmall {
         /// The device's path.
         path: PathBuf,
@@ -132,7 +136,7 @@ pub enum ConfigError {
         size: u64,
     },
     /// `busy_poll_us` is too large.
-    #[error("`busy_poll_us` is {0}; at most {MOST_BUSY_POLL_US}")]
+    #[error("`busy_poll_us` is {0}; give at most {MOST_BUSY_POLL_US}")]
     BusyPoll(u64),
     /// The same path twice.
     #[error("device {0} is listed twice; remove one")]

@@ -47,7 +47,7 @@ async fn keep_following(server: &Server, leader: Option<Connection>) {
     let Some(connection) = leader else { return std::future::pending().await };
     loop {
         let ended = follow(server, connection.clone()).await;
-        tracing::debug!(?ended, "the stream of cuts ended");
+        tracing::debug!(?ended, "the snapshot barrier stream ended");
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
@@ -57,7 +57,8 @@ async fn follow(server: &Server, connection: Connection) -> Result<(), Status> {
     let hello = LayersHello { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
     tell(&leader, Report::Hello(hello)).await;
     let opened = timeout(OPEN_PATIENCE, CutsClient::new(connection).follow(ReceiverStream::new(reports))).await;
-    let mut orders = opened.map_err(|_| Status::deadline_exceeded("the leader is silent"))??.into_inner();
+    let mut orders =
+        opened.map_err(|_| Status::deadline_exceeded("the MDM leader did not respond in time"))??.into_inner();
     // The tasks end with the stream.
     let (mut tasks, mut reporting) = (JoinSet::new(), HashSet::new());
     let mut look = tokio::time::interval(PAUSE);

@@ -133,7 +133,7 @@ pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Device
     let opening = tokio::task::spawn_blocking(move || {
         LocalDb::open(&path, &[]).map_err(|source| SdsError::Meta { path, source })
     });
-    let meta: Arc<dyn MetaStore> = opening.await.expect("opening does not panic")?;
+    let meta: Arc<dyn MetaStore> = opening.await.expect("opening a device does not panic")?;
     let opening: Vec<_> = config
         .devices
         .iter()
@@ -148,11 +148,12 @@ pub(super) async fn open_all(config: &SdsConfig, terms: &Terms) -> Result<Device
     let mut devices = Devices { open: Vec::new(), refused: Vec::new(), meta: Some(meta) };
     let mut first = None;
     for opening in opening {
-        match opening.await.expect("opening does not panic") {
+        match opening.await.expect("opening a device does not panic") {
             (file, Ok((store, opened))) => devices.open.push(OpenDevice { file, store, opened }),
             (file, Err(error)) => {
                 let refused = RefusedDevice::new(file, &error);
-                tracing::error!(path = %refused.file.path.display(), why = refused.why, "a device is refused; it is left as it is");
+                let path = refused.file.path.display();
+                tracing::error!(%path, why = refused.why, "device refused and left untouched");
                 devices.refused.push(refused);
                 // A missing disk takes precedence: its exit status makes systemd restart the server.
                 if first.is_none() || is_missing(&error) {
@@ -197,7 +198,8 @@ pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid
     let cluster = needs.clone().find(|superblock| !emptied.contains(&superblock.uuid))?.cluster;
     let refused = found.iter().map(|(file, superblock)| {
         let what = format!(
-            "{} is missing, which says what is where on the devices of this server; is the right file system mounted there?",
+            "{} is missing, and the devices cannot be read without this metadata; check that the data \
+                 directory is mounted",
             path.display()
         );
         let path = file.path.clone();
@@ -211,7 +213,7 @@ pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid
     });
     let refused: Vec<_> = refused.collect();
     for device in &refused {
-        tracing::error!(path = %device.file.path.display(), why = device.why, "a device is refused; it is left as it is");
+        tracing::error!(path = %device.file.path.display(), why = device.why, "device refused and left untouched");
     }
     Some((cluster, Devices { open: Vec::new(), refused, meta: None }))
 }
@@ -258,7 +260,7 @@ pub(super) fn open_one(
     // Only warn about an existing thin-provisioned device: it was created by a release without this check, or on
     // purpose.
     if let Ok(Some(doubt)) = ground::of_device(&device.path) {
-        tracing::warn!(path = %device.path.display(), "space of this device may not stay its own: {doubt}");
+        tracing::warn!(path = %device.path.display(), "the device's space is not guaranteed: {doubt}");
     }
     let superblock = match store::inspect(&files) {
         Ok(superblock) => superblock,
@@ -307,7 +309,7 @@ fn is_blank(path: &Path) -> Result<bool, OpenError> {
         }
         Ok(true)
     };
-    look().map_err(|source| OpenError::File { action: "look at", path: path.to_owned(), source })
+    look().map_err(|source| OpenError::File { action: "inspect", path: path.to_owned(), source })
 }
 
 /// Creates a file device under temporary names, then renames the journal and finally the data file. After any crash, a
@@ -320,7 +322,7 @@ fn make(device: &DeviceFile, cluster: ClusterId, sds: SdsId, meta: &dyn MetaStor
     };
     if let Some(missing) = device.path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()) {
         // Do not create the directory: it may be on a disk that is not mounted yet.
-        let what = format!("there is no directory {}; make it, or mount the disk that has it", missing.display());
+        let what = format!("directory {} does not exist; create it, or mount its disk", missing.display());
         return Err(refused(OpenError::Waits { what }));
     }
     let mut unfinished = device.path.as_os_str().to_owned();
@@ -334,8 +336,10 @@ fn make(device: &DeviceFile, cluster: ClusterId, sds: SdsId, meta: &dyn MetaStor
         // its data file is missing, and creating a new one would hide that.
         match store::inspect(&FileConfig { path: journal.clone(), journal_path: None, sparse: false }) {
             Ok(superblock) if superblock.device != DeviceId(0) => {
-                let reason =
-                    format!("its journal {} is here and the device is not; is its disk mounted?", journal.display());
+                let reason = format!(
+                    "the data file is missing although its journal {} exists; check that its disk is mounted",
+                    journal.display()
+                );
                 return Err(refused(OpenError::Damaged { reason }));
             }
             Ok(_) | Err(_) => remove_if_exists(journal).map_err(file("remove", journal))?,
@@ -420,7 +424,7 @@ mod tests {
         drop(store);
         std::fs::remove_file(&device.path).unwrap();
         let error = open(&device, &meta).map(drop).unwrap_err();
-        assert!(error.to_string().contains("is its disk mounted?"), "{error}");
+        assert!(error.to_string().contains("check that its disk is mounted"), "{error}");
     }
 
     #[test]
@@ -430,7 +434,7 @@ mod tests {
         let mount = dir.path().join("disk7");
         let error = open(&device(&mount), &meta).map(drop).unwrap_err();
         let said = describe(&error);
-        assert!(said.contains(&format!("there is no directory {}", mount.display())) && !mount.exists(), "{said}");
+        assert!(said.contains(&format!("directory {} does not exist", mount.display())) && !mount.exists(), "{said}");
     }
 
     pub(super) fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {

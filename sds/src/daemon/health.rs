@@ -4,6 +4,7 @@ use std::{sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use pflex_common::{
     clock::{MonotonicTime, wall_ms},
+    display::format_duration,
     histogram::Snapshot,
     host,
     mdm::Patience,
@@ -43,7 +44,7 @@ pub(super) async fn report(server: Arc<Server>) {
             async move { LivenessClient::new(connection).report(request).await }
         };
         if let Err(error) = server.client.read(PATIENCE, call).await {
-            debug!(%error, "health was not reported");
+            debug!(%error, "cannot send the health report to the MDM");
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -119,13 +120,13 @@ fn latency(of: &str, taken: &Snapshot) -> Latency {
 fn limited(device: &DeviceHandle) -> Option<String> {
     let counters = &device.counters;
     if counters.confirmed().0 == 0 {
-        return Some("it has no cluster map yet, so it serves nothing".to_owned());
+        return Some("not serving IO: no cluster map received yet".to_owned());
     }
     if counters.starved.load(Relaxed) {
-        return Some("what it is on has no space left: writes to new chunks are refused".to_owned());
+        return Some("the underlying storage has no space left: writes to new chunks are refused".to_owned());
     }
     if counters.full.load(Relaxed) {
-        return Some("it is full: writes to new chunks are refused".to_owned());
+        return Some("the device is full: writes to new chunks are refused".to_owned());
     }
     counters.trouble()
 }
@@ -133,9 +134,9 @@ fn limited(device: &DeviceHandle) -> Option<String> {
 /// Returns a warning if no MDM leader has been heard from recently. `age` is the time since the last contact.
 fn unheard(age: Option<Duration>) -> Option<String> {
     match age {
-        None => Some("no MDM leader was heard since this process started, so no IO is admitted".to_owned()),
+        None => Some("no contact with an MDM leader since this server started, so all IO is refused".to_owned()),
         Some(age) if age > HEARD_WITHIN => {
-            Some(format!("no MDM leader was heard for {} s, so no session is opened", age.as_secs()))
+            Some(format!("no contact with an MDM leader for {}, so new sessions are refused", format_duration(age)))
         }
         Some(_) => None,
     }
@@ -144,7 +145,7 @@ fn unheard(age: Option<Duration>) -> Option<String> {
 /// Builds the answer to `GET /health`: whether an MDM leader is reachable and every configured device is in service.
 pub(super) fn of(server: &Server) -> Health {
     let unheard = unheard(server.log_time.age(MonotonicTime::now()));
-    let cluster = unheard.clone().unwrap_or_else(|| "an MDM leader is heard".to_owned());
+    let cluster = unheard.clone().unwrap_or_else(|| "in contact with an MDM leader".to_owned());
     let refused = server.refused().into_iter().map(|device| format!("{}: {}", device.file.path.display(), device.why));
     let devices = server.devices();
     let sick = devices.iter().filter_map(|device| {

@@ -39,7 +39,7 @@ impl Identity {
         let damaged = |why: String| SdsError::Identity { path: path.clone(), why };
         let found: Persisted = serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))?;
         if found.version != VERSION {
-            return Err(damaged(format!("it has version {}, this release knows {VERSION}", found.version)));
+            return Err(damaged(format!("it has version {}, this release supports {VERSION}", found.version)));
         }
         Ok(Self { cluster: Some(found.cluster), generation: found.generation, ..Self::new(path) })
     }

@@ -80,16 +80,17 @@ impl Incomplete {
             match tell(server, device, asks).await {
                 Ok(reply) if reply.as_it_is => news.changed = true,
                 Ok(reply) if reply.empty => {
-                    info!(path = %device.file.path.display(), "nobody needs what the device holds; it begins anew as an empty one");
+                    let path = device.file.path.display();
+                    info!(%path, "reinitializing the device as empty: its data is no longer needed");
                     news.emptied.extend(device.incomplete);
                 }
                 Ok(reply) => {
-                    debug!(path = %device.file.path.display(), why = reply.why_not, "the device stays as it is");
+                    debug!(path = %device.file.path.display(), why = reply.why_not, "not reinitializing the device");
                     self.told.insert(said);
                 }
                 // The MDM does not know the device, runs an older release, or is unreachable.
                 Err(error) => {
-                    debug!(%error, "the MDM was not told of a refused device");
+                    debug!(%error, "cannot report a refused device to the MDM");
                     if error.reason().is_some() {
                         self.told.insert(said);
                     }
@@ -133,7 +134,7 @@ async fn marks(config: &SdsConfig, refused: &[RefusedDevice]) -> Vec<Mark> {
     let own = Some(devices::local_db(config)).filter(|_| !refused.is_empty());
     let files: Vec<PathBuf> = own.into_iter().chain(refused.iter().flat_map(of_device)).collect();
     let look = move || files.iter().map(|path| mark(path)).collect();
-    tokio::task::spawn_blocking(look).await.expect("looking does not panic")
+    tokio::task::spawn_blocking(look).await.expect("reading file metadata does not panic")
 }
 
 fn mark(path: &Path) -> Mark {

@@ -98,7 +98,7 @@ async fn beats(server: Arc<Server>) {
             Ok(()) => Status::unavailable("the stream ended"),
             Err(error) => error,
         };
-        debug!(%endpoint, error = error.message(), "liveness stream ended");
+        debug!(%endpoint, error = error.message(), "heartbeat stream ended");
         if status::reason(&error) == Some(Reason::StaleEpoch) && is_superseded(&server).await {
             server.takeover.declare(error.message().to_owned());
             return;
@@ -125,7 +125,7 @@ async fn follow(
     let mut client = LivenessClient::new(connection.clone());
     let (beats, queue) = mpsc::channel(4);
     let answered = Arc::new(Answered(AtomicU64::new(now_ms())));
-    let silent = |_| Status::deadline_exceeded("the leader is silent");
+    let silent = |_| Status::deadline_exceeded("the MDM leader did not respond in time");
     let mut last = MonotonicTime::now();
     // The request travels alone and names this server, so the leader learns of it even if no heartbeat gets through.
     let mut request = tonic::Request::new(ReceiverStream::new(queue));
@@ -139,7 +139,7 @@ async fn follow(
         let at = MonotonicTime::now();
         if oldest(at, std::mem::replace(&mut last, at), beat_sent_ms) > STAMP_DELAY {
             return Err(Status::deadline_exceeded(
-                "this process was away, or the way here is slow: the stamps are stale",
+                "the heartbeat reply is too old: this process was paused or the network is slow",
             ));
         }
         *pause = PAUSE;
@@ -301,7 +301,7 @@ pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
     let keys = match keys(server).await {
         Ok(reply) => reply.keys,
         Err(error) => {
-            warn!(%error, "cannot fetch the keys that tokens are verified with; trying again");
+            warn!(%error, "cannot fetch the token verification keys from the MDM; retrying");
             return false;
         }
     };

@@ -53,7 +53,10 @@ pub enum SdsError {
     #[error(transparent)]
     File(#[from] DurableError),
     /// The identity file is damaged or has an unknown version.
-    #[error("{path} is damaged or of a newer release: {why}; put back a copy, or remove this one file")]
+    #[error(
+        "{path} is damaged or was written by a newer release: {why}; restore it from a backup, or remove only this \
+         file"
+    )]
     Identity {
         /// The file's path.
         path: PathBuf,
@@ -79,7 +82,8 @@ pub enum SdsError {
     },
     /// The MDMs belong to a different cluster than the data directory.
     #[error(
-        "{dir} belongs to cluster {ours}, the MDMs at {members} to {theirs}; use another data directory or list of MDMs"
+        "{dir} belongs to cluster {ours}, but the MDMs at {members} belong to {theirs}; use another data \
+             directory or list of MDMs"
     )]
     OtherCluster {
         /// The data directory.
@@ -92,7 +96,7 @@ pub enum SdsError {
         theirs: String,
     },
     /// The MDM refuses this server permanently.
-    #[error("the MDM refuses SDS {name}: {why}")]
+    #[error("the MDM refuses server {name}: {why}")]
     Refused {
         /// The server's name.
         name: String,
@@ -100,7 +104,7 @@ pub enum SdsError {
         why: String,
     },
     /// Another process has registered as this SDS, so this one must stop (S2).
-    #[error("SDS {name} runs elsewhere: {why}; this process ends")]
+    #[error("another process has registered as server {name}: {why}; this process exits")]
     Superseded {
         /// The server's name.
         name: String,
@@ -109,14 +113,15 @@ pub enum SdsError {
     },
     /// The devices must be reopened, but one of them hangs and cannot be closed.
     #[error(
-        "SDS {name} cannot close a device that hangs, so it cannot open it anew; this process ends: start it again"
+        "server {name} is exiting: a hung device cannot be closed and reopened; check the disk, then restart \
+             the server"
     )]
     Hangs {
         /// The server's name.
         name: String,
     },
     /// The thread of a device or of a port cannot be started.
-    #[error("cannot start the data thread of a device or that of a port")]
+    #[error("cannot start a thread for a device or a port")]
     Threads(#[source] io::Error),
 }
 
@@ -184,7 +189,7 @@ struct Carried {
 /// The future is boxed so that the daemon is compiled once, in this crate, and not again in each caller.
 pub fn run(mut config: SdsConfig, mut reload: Reload, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdsError>> {
     if !pflex_proto::token::IS_CHECKED {
-        warn!("a build for benchmarks: nothing is authorised, anybody may read and write every volume");
+        warn!("benchmark build: authorisation is disabled, so any client can read and write every volume");
     }
     Box::pin(async move {
         let mut carried =
@@ -193,12 +198,12 @@ pub fn run(mut config: SdsConfig, mut reload: Reload, shutdown: Shutdown) -> Box
             config.devices.clone_from(&carried.entries);
             match serve::serve(config.clone(), &mut reload, shutdown.clone(), &mut carried).await? {
                 Ended::Stopped => return Ok(()),
-                Ended::Waited(why) => warn!(sds = %config.name, why, "opening the devices that were refused"),
-                Ended::Stuck(why) => error!(sds = %config.name, why, "opening all devices anew"),
+                Ended::Waited(why) => warn!(sds = %config.name, why, "retrying the refused devices"),
+                Ended::Stuck(why) => error!(sds = %config.name, why, "reopening all devices"),
                 // Like a process restart: everything is closed, and all in-memory state is discarded.
                 Ended::Restored => warn!(
                     sds = %config.name,
-                    "the cluster was restored from a backup; starting again to say what was known before"
+                    "the cluster was restored from a backup; restarting to report this server's state to the MDM"
                 ),
             }
         }

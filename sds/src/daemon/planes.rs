@@ -55,7 +55,7 @@ impl Plane {
                     _ = stopped => {}
                     ended = served => {
                         if let Err(error) = ended {
-                            error!(plane = name, %error, "a plane has stopped serving");
+                            error!(plane = name, %error, "a gRPC port has stopped serving");
                         }
                     }
                 }
@@ -90,7 +90,7 @@ pub(super) async fn serve(
     let reflection = || {
         let service =
             tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(pb::DESCRIPTORS);
-        service.build_v1().expect("our own descriptors are sound")
+        service.build_v1().expect("the built-in protobuf descriptors are valid")
     };
     let routes = |health| Routes::new(health).add_service(reflection());
     let pages = Pages::new({

@@ -35,9 +35,11 @@ pub(super) async fn run(server: Arc<Server>, mut queue: mpsc::Receiver<Vec<BadTo
         }
         match note(&server, waiting.0.values().cloned().collect()).await {
             Ok(()) => waiting.0.clear(),
-            Err(error) if queue.is_closed() => return warn!(%error, "refused tokens were not reported"),
+            Err(error) if queue.is_closed() => {
+                return warn!(%error, "cannot report refused tokens to the MDM; dropping the counts");
+            }
             Err(error) => {
-                warn!(%error, "refused tokens are not reported yet; trying again");
+                warn!(%error, "cannot report refused tokens to the MDM; retrying");
                 tokio::time::sleep(PAUSE).await;
             }
         }

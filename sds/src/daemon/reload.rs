@@ -117,12 +117,12 @@ impl Newcomers<'_> {
         self.emptied.extend(&news.emptied);
         if self.meta.is_none() {
             if news.changed {
-                return Some("the files that its devices lacked may be back".to_owned());
+                return Some("the missing files of the devices may be back".to_owned());
             }
             // While any device's data is still needed, wait for the real data directory and create nothing in its
             // place.
             let all = refused.iter().filter(|device| device.incomplete.is_some()).all(may_begin);
-            return (all && !news.emptied.is_empty()).then(|| "nobody needs what its devices hold".to_owned());
+            return (all && !news.emptied.is_empty()).then(|| "the data on the devices is no longer needed".to_owned());
         }
         for device in refused.iter().filter(|device| device.incomplete.is_some()) {
             if news.changed || may_begin(device) {
@@ -150,7 +150,7 @@ impl Newcomers<'_> {
                     self.take(device, feeds).await;
                 }
             }
-            Err(why) => error!(why, "the configuration cannot be read again; everything stays as it is"),
+            Err(why) => error!(why, "cannot reload the configuration; keeping the current one"),
         }
     }
 
@@ -173,10 +173,10 @@ impl Newcomers<'_> {
                     open.join().await;
                 };
                 if tokio::time::timeout(CLOSING, closing).await.is_err() {
-                    warn!(%device, "a removed device hangs; its files are closed when it answers");
+                    warn!(%device, "a removed device is hung; its files will be closed when it responds");
                 }
             }
-            info!(%device, path, "a device that was removed from the cluster is closed");
+            info!(%device, path, "closed a device that was removed from the cluster");
         }
     }
 
@@ -199,10 +199,11 @@ impl Newcomers<'_> {
             (name, mdm, data_dir, data, control, management, busy_poll)
         };
         if of(fresh) != of(self.config) {
-            warn!("the configuration has changed in more than its devices; the rest counts at the next start");
+            warn!("a reload only adds devices; the other configuration changes take effect at the next restart");
         }
         for entry in self.entries.iter().filter(|entry| fresh.devices.iter().all(|device| device.path != entry.path)) {
-            warn!(path = %entry.path.display(), "a device is not in the configuration any more; it serves until the next start");
+            let path = entry.path.display();
+            warn!(%path, "a device is no longer in the configuration; it stays in service until the next restart");
         }
     }
 
@@ -212,7 +213,7 @@ impl Newcomers<'_> {
             let is_known = |known: &RefusedDevice| known.file.path == refused.file.path && known.why == refused.why;
             if !self.server.refused().iter().any(is_known) {
                 let path = refused.file.path.display();
-                error!(%path, why = refused.why, "a device is refused; it is left as it is, and the others serve on");
+                error!(%path, why = refused.why, "device refused and left untouched; the others stay in service");
             }
             self.server.roster.refuse(refused);
         }
@@ -220,8 +221,8 @@ impl Newcomers<'_> {
 
     async fn serve(&mut self, file: DeviceFile, feeds: &mut JoinSet<()>) -> Result<(), SdsError> {
         let Some(meta) = self.meta.clone() else {
-            let what =
-                "the devices of this server wait for what they lack, and this one is not taken in before".to_owned();
+            let what = "no device can be added while the other devices of this server are waiting for missing files"
+                .to_owned();
             return Err(SdsError::Device { path: file.path, source: OpenError::Waits { what } });
         };
         // Fetch the MDM's records again, to include what has registered since this process started.
@@ -229,7 +230,7 @@ impl Newcomers<'_> {
         let (cluster, sds, wanted) = (terms.cluster, terms.sds, file.clone());
         let opening = tokio::task::spawn_blocking(move || devices::open_one(&wanted, &terms, &meta));
         let opened_at = MonotonicTime::now();
-        let (store, opened) = opening.await.expect("opening does not panic")?;
+        let (store, opened) = opening.await.expect("opening a device does not panic")?;
         let open = OpenDevice { file, store, opened };
         let (id, registered) = self.registration.another(self.identity, &mut self.rows, &open).await?;
         self.registered = registered;
@@ -251,7 +252,7 @@ impl Newcomers<'_> {
         self.emptied.remove(&opened_uuid);
         self.entries.retain(|entry| entry.path != path);
         self.entries.push(file);
-        info!(sds = %self.server.name, device = %id, path = %path.display(), "another device in service");
+        info!(sds = %self.server.name, device = %id, path = %path.display(), "added device in service");
         Ok(())
     }
 }

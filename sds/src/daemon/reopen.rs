@@ -48,9 +48,10 @@ pub(super) async fn needed(server: &Server, pause: &mut Pause) -> String {
                 .devices()
                 .iter()
                 .find_map(|of| of.counters.sick(MonotonicTime::now()))
-                .unwrap_or_else(|| "see above".into());
+                .unwrap_or_else(|| "see the earlier log lines".into());
             return format!(
-                "device {device} has the only copy in sync of {groups} groups and could not apply a write to them ({why})"
+                "device {device} has the only in-sync replica of {groups} placement groups and could not apply \
+                     a write ({why})"
             );
         }
     }

@@ -68,7 +68,7 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
                 // Never block on these counts: proposals, which IO waits for, pass through the same loop.
                 Report::BadTokens(more) => {
                     if bad_tokens.try_send(more).is_err() {
-                        warn!("refused tokens were not reported: too many reports wait");
+                        warn!("cannot report refused tokens to the MDM: the report queue is full");
                     }
                 }
             }
@@ -97,7 +97,7 @@ async fn ack(server: Arc<Server>, uses: Vec<TokenUse>) {
         };
         if let Err(error) = server.client.write(ACK_PATIENCE, call).await {
             // Drop the remaining batches, which would time out too. Later usage goes into the next ACK.
-            return warn!(%error, "token uses were not reported");
+            return warn!(%error, "cannot report token usage to the MDM");
         }
     }
 }
@@ -146,7 +146,7 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<Asked>) {
                 return server.takeover.declare(error.to_string());
             }
             Err(error) => {
-                warn!(%error, groups = asked.len(), "a configuration change is not decided yet; asking again");
+                warn!(%error, groups = asked.len(), "the MDM has not decided a PG configuration change yet; retrying");
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(LONGEST_PROPOSAL_PAUSE);
             }
@@ -180,7 +180,7 @@ fn decided(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgPr
         }
         return;
     }
-    info!(pg = %proposal.pg, epoch = %proposal.expected_epoch, why = result.why, "the MDM refused a configuration");
+    info!(pg = %proposal.pg, epoch = %proposal.expected_epoch, why = result.why, "the MDM refused a PG change");
     let epoch = result.current.as_ref().map(|current| current.epoch);
     if epoch != Some(proposal.expected_epoch.0) {
         return;

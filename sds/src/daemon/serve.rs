@@ -173,7 +173,7 @@ impl Known {
     async fn find(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
         let looking = (config.clone(), emptied.clone());
         let looking = tokio::task::spawn_blocking(move || devices::without_data_dir(&looking.0, &looking.1));
-        let without_dir = looking.await.expect("looking does not panic");
+        let without_dir = looking.await.expect("inspecting the devices does not panic");
         let name = format!("sds {}", config.name);
         let (identity, client) = match &without_dir {
             // The client persists the MDM members, because all configured ones may have been replaced by the next
@@ -260,9 +260,9 @@ async fn leave(server: &Server) {
         Ok::<_, pflex_common::mdm::MdmError>(())
     };
     match tokio::time::timeout(LEAVE_PATIENCE, left).await {
-        Ok(Ok(())) => info!(sds = %server.name, "others have taken over"),
-        Ok(Err(error)) => info!(sds = %server.name, %error, "it stops unannounced"),
-        Err(_elapsed) => info!(sds = %server.name, "it stops before others have taken over"),
+        Ok(Ok(())) => info!(sds = %server.name, "handed the placement groups over to other servers"),
+        Ok(Err(error)) => info!(sds = %server.name, %error, "stopping without a handover: cannot notify the MDM"),
+        Err(_elapsed) => info!(sds = %server.name, "stopping before the handover to other servers has finished"),
     }
 }
 

@@ -63,8 +63,8 @@ pub(super) async fn run(server: Arc<Server>) {
             let hung = dog.look(MonotonicTime::now(), counters.turns.load(Ordering::Relaxed));
             let hung_ms = hung.map_or(0, |hung| u64::try_from(hung.as_millis()).unwrap_or(u64::MAX));
             match (counters.hung_ms.swap(hung_ms, Ordering::Relaxed), hung_ms) {
-                (0, 1..) => error!(device = %device.own.device, "the data thread hangs; the device is out of service"),
-                (1.., 0) => info!(device = %device.own.device, "the data thread turns again"),
+                (0, 1..) => error!(device = %device.own.device, "the device is down: its data thread is hung"),
+                (1.., 0) => info!(device = %device.own.device, "the data thread is running again"),
                 (0, 0) | (1.., 1..) => {}
             }
         }

@@ -35,10 +35,7 @@ impl AlignedBuffer {
     /// # Panics
     /// If the capacity is exceeded; the caller must size the buffer in advance.
     pub fn extend(&mut self, bytes: &[u8]) {
-        assert!(
-            bytes.len() <= self.storage.capacity() - self.storage.len(),
-            "the buffer has room for what was announced"
-        );
+        assert!(bytes.len() <= self.storage.capacity() - self.storage.len(), "the write fits the buffer's capacity");
         self.storage.extend_from_slice(bytes);
     }
 

@@ -217,7 +217,7 @@ impl Files {
         }
         if !is_block && let Err(error) = ground::own_blocks(&data) {
             let path = config.path.display();
-            tracing::warn!(%path, %error, "a copy of the device file shares blocks with it, and there is no space to part them");
+            tracing::warn!(%path, %error, "cannot unshare reflinked blocks; overwrites may run out of space");
         }
         let data_bytes = data.seek(SeekFrom::End(0))?;
         let (mut front, mut durable_front, mut front_bytes, mut direct) = (None, None, 0, data_direct);
@@ -243,7 +243,7 @@ impl Files {
         match &self.front {
             Some(front) if offset < self.front_bytes && offset + length <= self.front_bytes => Ok((front, offset)),
             Some(_) if offset < self.front_bytes && length > 0 => {
-                Err(io::Error::other(format!("{length} bytes at {offset} straddle the journal file's end")))
+                Err(io::Error::other(format!("{length} bytes at offset {offset} straddle the end of the journal file")))
             }
             _ => Ok((&self.data, offset - self.front_bytes)),
         }

@@ -41,13 +41,13 @@ impl std::fmt::Display for Doubt {
         match self {
             Self::Copies(name) => write!(
                 f,
-                "overwriting a file takes new space on {name}: once that is full, the device goes out of service; use a raw disk, \
-                 XFS or ext4"
+                "{name} is copy-on-write, so overwrites need free space and the device goes down when the file \
+                     system is full; use a raw disk, XFS or ext4"
             ),
             Self::Thin(name) => write!(
                 f,
-                "the disk is {name}, which has no space of its own: once the pool behind it is full, the device goes out of \
-                 service; use one with all its space"
+                "the disk is {name}, so the device goes down when the pool behind it is full; use a fully \
+                     provisioned disk"
             ),
         }
     }
@@ -67,10 +67,10 @@ const fn of_file_system(magic: u64, in_place: bool) -> Option<Doubt> {
 /// inner volume of a thin pool the suffix `-tpool`, and that of a compressing pool `-vpool`.
 fn of_disk<'a>(name: &str, mut beneath: impl Iterator<Item = &'a str>) -> Option<Doubt> {
     if name.strip_prefix("zd").is_some_and(|number| number.starts_with(|first: char| first.is_ascii_digit())) {
-        return Some(Doubt::Thin("a volume of ZFS"));
+        return Some(Doubt::Thin("a ZFS volume"));
     }
     let pool = |name: &str| name.ends_with("-tpool") || name.ends_with("-vpool");
-    beneath.any(pool).then_some(Doubt::Thin("a thin volume of LVM"))
+    beneath.any(pool).then_some(Doubt::Thin("an LVM thin volume"))
 }
 
 /// Returns why space may not be guaranteed on an existing device file or raw disk; `None` if no risk is known.
@@ -143,7 +143,7 @@ pub(super) fn own_blocks(file: &File) -> io::Result<()> {
 
 fn magic(file: &File) -> io::Result<u64> {
     // The type of `f_type` differs between architectures; the magic number has 32 bits.
-    #[allow(clippy::unnecessary_cast, clippy::cast_sign_loss, reason = "see above")]
+    #[allow(clippy::unnecessary_cast, clippy::cast_sign_loss, reason = "the type of `f_type` varies")]
     Ok(fstatfs(file)?.f_type as u64 & 0xffff_ffff)
 }
 
@@ -260,11 +260,11 @@ mod tests {
 
     #[test]
     fn thin_volumes_are_known_by_what_is_beneath_them() {
-        let thin = Some(Doubt::Thin("a thin volume of LVM"));
+        let thin = Some(Doubt::Thin("an LVM thin volume"));
         assert_eq!(of_disk("dm-4", ["data-pool-tpool"].into_iter()), thin);
         assert_eq!(of_disk("dm-4", ["data-linear", "data-pool-vpool"].into_iter()), thin);
         assert_eq!(of_disk("dm-4", ["crypt"].into_iter()), None);
-        assert_eq!(of_disk("zd16", [].into_iter()), Some(Doubt::Thin("a volume of ZFS")));
+        assert_eq!(of_disk("zd16", [].into_iter()), Some(Doubt::Thin("a ZFS volume")));
         for disk in ["nvme0n1", "sda", "loop3", "vdb", "zdisk"] {
             assert_eq!(of_disk(disk, [].into_iter()), None, "{disk}");
         }

@@ -180,7 +180,7 @@ pub enum Done {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DeviceError {
     /// The operating system returned an error.
-    #[error("{kind:?} of {length} bytes at {offset} failed: {message}")]
+    #[error("{kind:?} of {length} bytes at offset {offset} failed: {message}")]
     Io {
         /// The kind of operation.
         kind: OpKind,
@@ -194,7 +194,7 @@ pub enum DeviceError {
         message: String,
     },
     /// The range extends beyond the device.
-    #[error("{kind:?} of {length} bytes at {offset} is outside a device of {capacity} bytes")]
+    #[error("{kind:?} of {length} bytes at offset {offset} is beyond the end of the device ({capacity} bytes)")]
     OutOfRange {
         /// The kind of operation.
         kind: OpKind,
@@ -206,7 +206,7 @@ pub enum DeviceError {
         capacity: u64,
     },
     /// A durable write that is not made of whole 4 KiB blocks.
-    #[error("a durable write of {length} bytes at {offset} is not made of whole {ALIGNMENT}-byte blocks")]
+    #[error("a durable write of {length} bytes at offset {offset} is not aligned to {ALIGNMENT} bytes")]
     Unaligned {
         /// The start offset.
         offset: u64,

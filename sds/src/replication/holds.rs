@@ -87,7 +87,7 @@ impl<D: Clone> Holds<D> {
         let before = self
             .chunks
             .insert(chunk, Hold { reason, waiting: VecDeque::new(), cancelled: false, repaired: Repaired::No });
-        debug_assert!(before.is_none(), "one hold at a time");
+        debug_assert!(before.is_none(), "a chunk has one lock at a time");
     }
 
     /// Queues a write behind its chunk's lock. Fails with the request id if the queue is full.

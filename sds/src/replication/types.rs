@@ -306,7 +306,7 @@ pub enum ProposalReason {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
     /// The request must go to the primary of the current epoch.
-    #[error("this copy is not the primary in epoch {epoch}")]
+    #[error("this replica is not the primary in epoch {epoch}")]
     NotPrimary {
         /// This replica's epoch.
         epoch: Epoch,
@@ -318,22 +318,22 @@ pub enum Refusal {
         epoch: Epoch,
     },
     /// The primary of a new epoch is still reconciling or waiting for old leases (S1, S6).
-    #[error("epoch {epoch} is being opened")]
+    #[error("the primary is still reconciling replicas or waiting for old leases in epoch {epoch}")]
     Opening {
         /// The new epoch.
         epoch: Epoch,
     },
     /// A read needs leases from all in-sync replicas, and one is missing or has expired (S5).
-    #[error("no read lease from every in-sync copy in epoch {epoch}")]
+    #[error("the primary lacks a read lease from an in-sync replica in epoch {epoch}")]
     NoLease {
         /// The current epoch.
         epoch: Epoch,
     },
     /// A limit in `limits` has been reached.
-    #[error("the placement group has as many requests in flight as it may")]
+    #[error("the placement group has too many requests in flight")]
     Busy,
     /// The operation table cannot grow (S7).
-    #[error("the placement group remembers operations of as many clients and volumes as it can; delete unused volumes")]
+    #[error("the placement group's operation table is full (too many clients and volumes); delete unused volumes")]
     OperationsFull,
     /// An in-sync replica has no space for the write (S4).
     #[error("device {device} has no space for another chunk")]
@@ -346,19 +346,22 @@ pub enum Refusal {
     OldOperation,
     /// This replica lost the primary role after ordering the write, which may yet commit or be rolled back. The client
     /// must resend it.
-    #[error("the outcome is not known here; epoch {epoch} decides it")]
+    #[error("the write's outcome is unknown in epoch {epoch}: it may yet commit or be rolled back")]
     OutcomeUnknown {
         /// This replica's epoch.
         epoch: Epoch,
     },
     /// No in-sync replica can read the data.
-    #[error("the store cannot read this extent")]
+    #[error("the data is unreadable on every in-sync replica")]
     Unreadable,
     /// The local read failed, but another in-sync replica may have the data (see `repairs`).
-    #[error("the store cannot read this extent now, and another copy may have it")]
+    #[error("the data is unreadable on the primary; another replica may still have it")]
     Unrepaired,
     /// A FLUSH named an old volatility id: unflushed writes acknowledged under that id may be lost (S14).
-    #[error("no copy kept the memory that held these writes: they name {named}, this is {present}; some may be lost")]
+    #[error(
+        "unflushed writes may be lost: no replica kept them in memory (volatility id changed from {named} to \
+         {present})"
+    )]
     LostMemory {
         /// The volatility id under which the writes were acknowledged.
         named: VolatilityId,
@@ -369,7 +372,7 @@ pub enum Refusal {
     #[error("the request was discarded before it was ordered")]
     Cancelled,
     /// This replica has failed and is waiting to be replaced (S4).
-    #[error("this copy cannot apply writes and has left the placement group")]
+    #[error("this replica cannot apply writes and has left the placement group")]
     CopyFailed,
 }
 

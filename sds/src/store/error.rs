@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use pflex_common::wal::WalError;
+use pflex_common::{size::format_size, wal::WalError};
 use pflex_proto::{
     codec::CodecError,
     ids::{ChunkId, ClusterId, DeviceId, DeviceUuid, PgId, SdsId, Version},
@@ -36,10 +36,10 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// The device has no superblock.
-    #[error("this is not a device of pflex: no superblock")]
+    #[error("not a pflex device: no superblock found")]
     NotFormatted,
     /// The device has a superblock, so formatting would destroy data.
-    #[error("this is already a device of cluster {cluster}")]
+    #[error("the device is already formatted for cluster {cluster}")]
     AlreadyFormatted {
         /// The cluster that owns the device.
         cluster: ClusterId,
@@ -54,7 +54,8 @@ pub enum OpenError {
     },
     /// The device was formatted for another server and has no row in this server's `sds_local.db`.
     #[error(
-        "the device belongs to SDS {found}, this is SDS {expected}; attach it there, or drain and remove it there before you reuse it"
+        "the device belongs to server {found}, but this is server {expected}; attach it there, or drain and \
+             remove it there before you reuse it"
     )]
     OtherServer {
         /// The server in the superblock.
@@ -74,8 +75,9 @@ pub enum OpenError {
     },
     /// The MDM has no record of the device or its data.
     #[error(
-        "device {device} is not part of this cluster any more; take it out of the configuration. If it was removed on purpose, \
-         wipe it to use it again; if the MDMs have lost their state, rebuild it with `pflex cluster restore --from-servers`"
+        "device {device} is not part of this cluster any more; remove it from the configuration. If it was \
+             removed on purpose, wipe it to use it again; if the MDMs have lost their state, rebuild it with `pflex \
+             cluster restore --from-servers`"
     )]
     Removed {
         /// The device id in the superblock.
@@ -88,13 +90,13 @@ pub enum OpenError {
         what: String,
     },
     /// Formatting was refused because the backing storage may be thinly provisioned.
-    #[error("no device is made here, because {doubt}. `allow_thin = true` in its entry makes one all the same")]
+    #[error("not formatted because {doubt}, or set `allow_thin = true` in its `[[device]]` entry")]
     Thin {
         /// Why the space is not guaranteed.
         doubt: crate::device::ground::Doubt,
     },
     /// Written by a later release.
-    #[error("the device has format {found}, this release knows up to {known}")]
+    #[error("the device has format {found}, but this release supports up to {known}; upgrade pflex on this server")]
     NewerFormat {
         /// The format in the superblock.
         found: u32,
@@ -108,7 +110,7 @@ pub enum OpenError {
         reason: String,
     },
     /// A valid superblock copy was written for another offset, so it belongs to another device.
-    #[error("the superblock copy at {at} was written for {own}")]
+    #[error("the superblock copy at offset {at} was written for offset {own}")]
     Misplaced {
         /// The offset at which the copy was found.
         at: u64,
@@ -116,7 +118,7 @@ pub enum OpenError {
         own: u64,
     },
     /// The device is smaller than its superblock says, or than the minimum size.
-    #[error("the device has {bytes} bytes where {needed} are needed")]
+    #[error("the device is too small: it has {} and needs {}", format_size(*bytes), format_size(*needed))]
     TooSmall {
         /// The device's size.
         bytes: u64,
@@ -124,7 +126,9 @@ pub enum OpenError {
         needed: u64,
     },
     /// A part of the journal that was acknowledged cannot be replayed.
-    #[error("the journal is corrupt: group {sequence} at {offset} cannot be read, yet later ones exist")]
+    #[error(
+        "the journal is corrupt: journal group {sequence} at offset {offset} is unreadable, but later groups exist"
+    )]
     JournalCorrupt {
         /// Sequence number of the unreadable journal group.
         sequence: u64,
@@ -138,7 +142,7 @@ pub enum OpenError {
         reason: String,
     },
     /// A record or row does not decode.
-    #[error("a {what} does not decode")]
+    #[error("cannot decode a {what}")]
     Codec {
         /// The kind of record or row.
         what: &'static str,
@@ -146,7 +150,7 @@ pub enum OpenError {
         source: CodecError,
     },
     /// The disk failed.
-    #[error("the device failed while it was opened")]
+    #[error("the device failed while it was being opened")]
     Device(#[from] DeviceError),
     /// `sds_local.db` failed.
     #[error(transparent)]
@@ -166,7 +170,8 @@ impl From<WalError> for MetaError {
         let message = match error {
             WalError::Damaged { .. } => {
                 format!(
-                    "{error}; if other servers have whole copies, move it aside: its devices then join as empty ones"
+                    "{error}; if other servers have complete replicas, move it aside: this server's devices \
+                         then rejoin empty"
                 )
             }
             WalError::Io { ref source, .. } => format!("{error}: {source}"),
@@ -197,7 +202,7 @@ pub enum ApplyError {
     },
     /// Ordered writes need a synced chunk, resync writes an unsynced one, and repairs the version at which their data
     /// was read.
-    #[error("chunk {chunk} is not in the state this change needs: {needs}")]
+    #[error("chunk {chunk} is in the wrong state for this change: it must be {needs}")]
     WrongState {
         /// The chunk.
         chunk: ChunkId,
@@ -215,7 +220,7 @@ pub enum ApplyError {
         offered: PgId,
     },
     /// A run's data or checksums do not match its block count.
-    #[error("a run of chunk {chunk} has data or checksums of another length than its blocks")]
+    #[error("the data or checksums for chunk {chunk} do not match the block count")]
     BadRun {
         /// The chunk.
         chunk: ChunkId,
@@ -227,7 +232,7 @@ pub enum ApplyError {
         pg: PgId,
     },
     /// The change does not fit into one journal group.
-    #[error("a change of {bytes} bytes exceeds the journal's largest group of {limit}")]
+    #[error("a change of {bytes} bytes exceeds the journal group limit of {limit} bytes")]
     TooLarge {
         /// The change's encoded size.
         bytes: usize,
@@ -235,7 +240,7 @@ pub enum ApplyError {
         limit: usize,
     },
     /// The device is out of service.
-    #[error("the device is out of service")]
+    #[error("the device is down after an IO error")]
     Poisoned(#[from] Poison),
 }
 
@@ -263,13 +268,13 @@ pub enum ReadError {
         source: DeviceError,
     },
     /// The device is out of service.
-    #[error("the device is out of service")]
+    #[error("the device is down after an IO error")]
     Poisoned(#[from] Poison),
 }
 
 /// A write, flush or metadata commit failed. The durable state is unknown, so the store stops and never retries.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{during} failed; the device is out of service until it is opened again")]
+#[error("{during} failed; the device is down until it is reopened")]
 pub struct Poison {
     /// The operation that failed.
     pub during: &'static str,

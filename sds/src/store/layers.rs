@@ -201,7 +201,7 @@ impl Layers {
 
     /// Inserts layer 0, whose unit becomes a packed unit, into the list so that it can be merged.
     pub(super) fn take_base(&mut self, held: Vec<Held>, overlay: BTreeMap<u16, Dirty>, unit: UnitId) {
-        debug_assert!(self.find(LayerId(0)).is_none(), "layer 0 is never in the list for long");
+        debug_assert!(self.find(LayerId(0)).is_none(), "layer 0 is in the list only during a merge");
         self.all.insert(0, Layer { held, filter: u32::MAX, ..Layer::new(LayerId(0)) });
         let spot = |block| Spot { unit, at: block as u8 };
         self.overlay.extend(overlay.into_iter().map(|(block, dirty)| (spot(block), dirty)));

@@ -50,7 +50,7 @@ impl Note {
         let mut reader = Reader::new(row);
         let format: u8 = reader.get()?;
         if format != ROW_FORMAT {
-            return Err(CodecError::BadTag { what: "note row format", value: format.into() });
+            return Err(CodecError::BadTag { what: "progress record format", value: format.into() });
         }
         let note = Self { generation: reader.get()?, batches: reader.get()?, group: reader.get()? };
         reader.finish()?;
@@ -63,8 +63,8 @@ impl Note {
             return Ok(());
         }
         Err(format!(
-            "its journal ends with group {last}, and sds_local.db knows that group {} was written: the device's files are older, \
-             or its disk has lost writes",
+            "the device's files are older than sds_local.db, or its disk has lost writes: the journal ends at \
+                 group {last}, but sds_local.db recorded group {}",
             self.group
         ))
     }
@@ -75,8 +75,8 @@ impl Note {
             return Ok(());
         }
         Err(format!(
-            "sds_local.db ends with batch {} of this device, and the device's journal knows that batch {known} was written: \
-             sds_local.db is older, or its disk has lost writes",
+            "sds_local.db is older than the device, or its disk has lost writes: it ends at batch {} for this \
+                 device, but the journal recorded batch {known}",
             self.batches
         ))
     }

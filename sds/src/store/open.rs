@@ -235,29 +235,28 @@ impl Store {
         let may_be_older = config.if_incomplete == IfIncomplete::GoOn;
         if superblock.incarnation < config.registered && !may_be_older {
             return Err(incomplete(format!(
-                "its files are those of its life {}, and device {id} has registered with life {} since: writes that were \
-                 acknowledged later are not in them; bring the newer files back if there are any",
+                "its files are outdated and lack acknowledged writes: they are from incarnation {}, but device \
+                     {id} last registered incarnation {}; restore the newer files if they exist",
                 superblock.incarnation, config.registered
             )));
         }
         let Some(row) = row else {
             return Err(incomplete(format!(
-                "sds_local.db, in the server's data directory, does not know device {id}; is the right directory mounted \
-                 there?"
+                "sds_local.db has no record of device {id}; check that the server's data directory is mounted"
             )));
         };
         if row.generation != superblock.generation {
             return Err(incomplete(format!(
-                "sds_local.db, in the server's data directory, knows generation {} of device {id} and the device has {}: \
-                 one of them is older; bring the newer one back",
+                "sds_local.db in the server's data directory has generation {} of device {id}, but the device \
+                     has {}: one of them is older; restore the newer one",
                 row.generation, superblock.generation
             )));
         }
         let recovered = Recovered::load(device, meta, &superblock, row.tail, row.sorted)?;
         if recovered.head.sequence < config.journal_groups && !may_be_older {
             return Err(incomplete(format!(
-                "its files are older than device {id} was: the journal ends with group {}, and the MDM has heard of {}, so writes \
-                 that were acknowledged later are not in them; bring the newer files back if there are any",
+                "its files are outdated and lack acknowledged writes: the journal of device {id} ends at group \
+                     {}, but the MDM recorded group {}; restore the newer files if they exist",
                 recovered.head.sequence, config.journal_groups
             )));
         }

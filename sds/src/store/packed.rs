@@ -135,7 +135,7 @@ impl Packed {
         let emptying = self.emptying.contains_key(&unit);
         let units = if emptying { &mut self.emptying } else { &mut self.free };
         let free = units.entry(unit).or_default();
-        debug_assert!(!free.intersects(spots), "a spot is free once");
+        debug_assert!(!free.intersects(spots), "a slot is freed only once");
         free.add(spots);
         let whole = free.others().is_empty();
         if whole {

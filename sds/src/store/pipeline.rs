@@ -268,7 +268,7 @@ impl Store {
                 if self.space.backed(outcome.is_ok())
                     && let Err(error) = outcome
                 {
-                    tracing::warn!(device = %self.superblock.uuid, %error, "there is no space for more: the device is full");
+                    tracing::warn!(device = %self.superblock.uuid, %error, "the device's file system is full");
                 }
             }
             Event::Moving(moving) => self.move_block(*moving),

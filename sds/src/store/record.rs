@@ -153,7 +153,7 @@ impl Above {
             above.spots.push(Spot { unit: UnitId(reader.get()?), at: reader.get()? });
         }
         if above.spots.len() != above.blocks() {
-            return Err(CodecError::BadTag { what: "number of spots", value: above.spots.len() as u64 });
+            return Err(CodecError::BadTag { what: "number of block slots", value: above.spots.len() as u64 });
         }
         for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
             let (from, into, end): (LayerId, u32, u16) = (reader.get()?, reader.get()?, reader.get()?);

@@ -57,7 +57,10 @@ impl Recovered {
                 recovered.fold(&record, placed, number, group.at);
             }
             if !payload.is_empty() {
-                return Err(inconsistent(format!("journal group {} has bytes behind its records", group.at.sequence)));
+                return Err(inconsistent(format!(
+                    "journal group {} has trailing bytes after its records",
+                    group.at.sequence
+                )));
             }
         }
         note.check_journal(replay.seen.group.min(replay.next.sequence - 1)).map_err(incomplete)?;
@@ -129,7 +132,7 @@ impl Recovered {
 /// Loads the progress record. Without one of this generation it returns zero counts.
 fn known_note(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Note, OpenError> {
     let row = meta.rows(superblock.uuid, MetaTable::Notes)?.into_iter().find(|(key, _)| key.is_empty());
-    let note = row.map(|(_, row)| Note::decode_row(&row)).transpose().map_err(codec("note row"))?;
+    let note = row.map(|(_, row)| Note::decode_row(&row)).transpose().map_err(codec("progress record"))?;
     let generation = superblock.generation;
     Ok(note.filter(|note| note.generation == generation).unwrap_or(Note { generation, batches: 0, group: 0 }))
 }

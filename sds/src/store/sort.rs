@@ -148,7 +148,7 @@ impl Wire for Sorted {
             return Err(CodecError::BadTag { what: "number of placement groups", value });
         }
         if sorted.before == 0 {
-            return Err(CodecError::BadTag { what: "first record after a sorting", value: 0 });
+            return Err(CodecError::BadTag { what: "first record after a PG split", value: 0 });
         }
         Ok(sorted)
     }

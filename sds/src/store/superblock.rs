@@ -165,7 +165,7 @@ impl Superblock {
         let mut reader = Reader::new(&block[MAGIC.len()..]);
         let (format, crc): (u32, u32) = (reader.get().map_err(fields)?, reader.get().map_err(fields)?);
         if crc != crc32c::crc32c(&copy) {
-            return Err(OpenError::Damaged { reason: format!("the copy at {address} has a wrong checksum") });
+            return Err(OpenError::Damaged { reason: format!("the copy at offset {address} has a wrong checksum") });
         }
         if format > LAYERED_FORMAT {
             return Err(OpenError::NewerFormat { found: format, known: LAYERED_FORMAT });
@@ -219,9 +219,9 @@ impl Superblock {
             _ => Err(OpenError::NotFormatted),
         };
         match (first, second) {
-            (Ok(a), Ok(b)) if a.uuid != b.uuid => {
-                Err(OpenError::Damaged { reason: format!("the copies are of devices {} and {}", a.uuid, b.uuid) })
-            }
+            (Ok(a), Ok(b)) if a.uuid != b.uuid => Err(OpenError::Damaged {
+                reason: format!("its two copies belong to different devices, {} and {}", a.uuid, b.uuid),
+            }),
             // Both copies are written before the next change, so a crash leaves them at most one step apart.
             (Ok(a), Ok(b)) if a.sequence.abs_diff(b.sequence) > 1 => {
                 let (older, newer, superblock) =

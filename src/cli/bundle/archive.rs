@@ -1,4 +1,5 @@
-//! The bundle's file. Only its owner can read it, it gets its name when it is complete, and it never replaces another.
+//! Writes the support bundle's archive. The file is readable only by its owner, gets its final name once complete, and
+//! never overwrites an existing file.
 
 use std::{
     io,
@@ -12,27 +13,29 @@ use tempfile::NamedTempFile;
 use super::redact;
 use crate::error::{Exit, Failure};
 
-/// The content of one file, or why there is none.
+/// The content of one file, or the reason why it could not be collected.
 pub(super) type Part = Result<Vec<u8>, String>;
 
 pub(super) struct Archive {
     path: PathBuf,
     tar: tar::Builder<GzEncoder<NamedTempFile>>,
-    /// Names, each with its reason.
+    /// The parts that could not be collected, as (name, reason).
     missing: Vec<(String, String)>,
 }
 
 impl Archive {
     pub(super) fn create(path: &Path) -> Result<Self, Failure> {
         if path.exists() {
-            return Err(Failure::new(Exit::Conflict, format!("{} exists", path.display())).remedy("give another name"));
+            return Err(
+                Failure::new(Exit::Conflict, format!("{} exists", path.display())).remedy("choose another file name")
+            );
         }
         let file = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(|error| unwritten(path, error))?;
         let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         Ok(Self { path: path.to_owned(), tar, missing: Vec::new() })
     }
 
-    /// Fails only if the archive cannot be written.
+    /// Adds a redacted part, or records it as missing. Fails only if the archive cannot be written.
     pub(super) fn add(&mut self, name: &str, part: Part) -> Result<(), Failure> {
         let text = match part {
             Ok(bytes) => redact::text(&String::from_utf8_lossy(&bytes)),
@@ -45,12 +48,12 @@ impl Archive {
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(wall_ms() / 1_000);
-        // Bundles of several hosts unpack side by side.
+        // The host name in the path lets bundles of several hosts be unpacked side by side.
         let name = format!("pflex-support-{}/{name}", host::name());
         self.tar.append_data(&mut header, name, text.as_bytes()).map_err(|error| unwritten(&self.path, error))
     }
 
-    /// Returns its size and the names of the missing parts.
+    /// Completes the archive. Returns its size and the names of the missing parts.
     pub(super) fn finish(mut self) -> Result<(u64, Vec<String>), Failure> {
         let lines: Vec<_> = self.missing.iter().map(|(name, why)| format!("{name}: {why}\n")).collect();
         self.add("missing.txt", Ok(lines.concat().into()))?;

@@ -1,6 +1,6 @@
-//! The part of a bundle that comes from the cluster: its state, its history, and what each process measures.
+//! Collects the cluster's part of a support bundle: state, events, and each process's health and metrics.
 //!
-//! The state is what this program's own commands print with `-o json`, so its keys are the documented ones.
+//! The state is the `-o json` output of this program's own commands, so its keys are the documented ones.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ const STATE: [&str; 17] = [
     "limits",
     "why cluster",
 ];
-/// What the console keeps in finer steps than the MDMs do.
+/// Metrics that the console stores at a finer resolution than the MDMs.
 const CONSOLE_SERIES: [&str; 6] = [
     "reads_per_second",
     "writes_per_second",
@@ -45,9 +45,9 @@ const CONSOLE_SERIES: [&str; 6] = [
     "latency_p50_us",
     "latency_p99_us",
 ];
-/// The MDMs keep a sample a minute for a day.
+/// The MDMs keep one sample per minute for a day.
 const MOST_SAMPLES: u64 = 1_440;
-/// Pages that are fetched at a time, and how long each may take: a rack that is down costs seconds.
+/// Pages are fetched concurrently and with a timeout, so a rack that is down delays the bundle by only seconds.
 const PAGES_AT_ONCE: usize = 32;
 const PAGE_LIMIT: Duration = Duration::from_secs(5);
 
@@ -57,7 +57,8 @@ pub(super) async fn collect(archive: &mut Archive, since: Duration, tool: &Tool)
         Err(failure) => return archive.add("cluster", Err(failure.to_string())),
     };
     if fresh.is_stale() {
-        archive.add("leader", Err("there is none; the state is what one MDM knows, and may be old".into()))?;
+        archive
+            .add("leader", Err("the cluster has no leader; the state was read from one MDM and may be stale".into()))?;
     }
     let state = STATE.map(|words| (format!("cluster/{}.json", words.replace(' ', "-")), words.to_owned()));
     let samples = (since.as_secs() / 60).clamp(1, MOST_SAMPLES);
@@ -81,7 +82,7 @@ pub(super) async fn collect(archive: &mut Archive, since: Duration, tool: &Tool)
     archive.add("metrics/console.json", console.map_err(|failure| failure.to_string()))
 }
 
-/// The leader, or else any MDM.
+/// Fetches the components from the leader, or from any MDM if there is no leader.
 async fn reach(tool: &Tool) -> Result<(Session, Freshness, Vec<Component>), Failure> {
     let session = tool.session()?;
     let (fresh, status) = match fetch(&session, Freshness::Linearizable).await {

@@ -1,4 +1,4 @@
-//! The part of a bundle that comes from this host: what it is, and the configurations and logs of its daemons.
+//! Collects this host's part of a support bundle: system information, and its daemons' configurations and logs.
 
 use std::{
     fs::{self, File},
@@ -12,7 +12,7 @@ use tokio::process::Command;
 use super::{Archive, Args, Part, Tool, output_of, redact};
 use crate::{daemon::Role, error::Failure, local, text_file, units::format_time};
 
-/// Of each log, the newest: days of normal operation, and small enough to send.
+/// Only the tail of each log is collected: days of normal operation, yet small enough to send.
 const MOST_LOG_BYTES: u64 = 16 << 20;
 const MOST_JOURNAL_LINES: u32 = 100_000;
 
@@ -56,14 +56,15 @@ pub(super) async fn collect(archive: &mut Archive, args: &Args, tool: &Tool) -> 
     Ok(())
 }
 
-/// The file's whole path below `folder`, so that no two have one name.
+/// Places the file's absolute path under `folder`, so that archive names are unique.
 fn name_in(folder: &str, path: &Path) -> String {
     format!("{folder}{}", fs::canonicalize(path).unwrap_or_else(|_| Path::new("/").join(path)).display())
 }
 
 fn configuration(path: &Path) -> Part {
     let text = text_file::read("configuration", path).map_err(|failure| failure.to_string())?;
-    let table = text.parse().map_err(|_| "it is not TOML, so secrets cannot be taken out; see `pflex config check`")?;
+    let table =
+        text.parse().map_err(|_| "not valid TOML, so its secrets cannot be redacted; see `pflex config check`")?;
     Ok(redact::configuration(table).into())
 }
 
@@ -71,7 +72,7 @@ fn tail(path: &Path) -> io::Result<Vec<u8>> {
     let (mut file, mut bytes) = (File::open(path)?, Vec::new());
     let skipped = file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MOST_LOG_BYTES)))?;
     file.take(MOST_LOG_BYTES).read_to_end(&mut bytes)?;
-    // Half of a token would not be recognised as one.
+    // Drop a truncated first line: redaction would not recognize half a token.
     let partial = bytes.iter().position(|byte| *byte == b'\n').filter(|_| skipped > 0).map_or(0, |end| end + 1);
     Ok(bytes.split_off(partial))
 }

@@ -1,7 +1,7 @@
-//! `pflex support-bundle FILE`: what somebody needs to diagnose a cluster from afar, in one archive.
+//! `pflex support-bundle FILE`: collects everything needed to diagnose a cluster remotely into one archive.
 //!
-//! It is wanted most when things are broken, so a part that cannot be had is listed and the rest goes on. Files are taken by name,
-//! never by directory, and everything passes through [`redact`].
+//! A bundle is needed most when the cluster is broken, so a part that cannot be collected is listed as missing and
+//! collection continues. Files are collected by name, never by directory, and everything passes through [`redact`].
 
 mod archive;
 mod cluster;
@@ -21,26 +21,25 @@ use crate::{
 };
 use archive::{Archive, Part};
 
-/// For one program that is run for its output. `df` hangs on a dead mount.
+/// Timeout for each external program; `df` hangs on a dead mount.
 const PROGRAM_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "The archive has the state, events, versions and metrics of the whole cluster, and the configurations and \
-    logs of\nthis host. Run it as root on each host whose logs matter. It has no keys, tokens, passwords or data of volumes;\n\
-    it does have names and addresses. What cannot be collected is listed in missing.txt.\n\n\
-    Example:\n  pflex support-bundle node1.tar.gz --since 12h"
-)]
+#[command(after_help = "The archive contains the state, events, versions and metrics of the whole cluster, and the\n\
+                  configurations and logs of this host. Run it as root on each host whose logs are needed. It\n\
+                  contains no keys, tokens, passwords or volume data, but it does contain names and addresses.\n\
+                  Parts that cannot be collected are listed in missing.txt.\n\n\
+                  Example:\n  pflex support-bundle node1.tar.gz --since 12h")]
 pub(super) struct Args {
-    /// The new archive, a .tar.gz.
+    /// The archive to create (.tar.gz).
     file: PathBuf,
-    /// How far back metrics, events and the journal go: like 12h, or a date in UTC, like 2026-03-01.
+    /// Collect metrics, events and the journal since this time: a duration like 12h, or a UTC date like 2026-03-01.
     #[arg(long, value_parser = parse_period, value_name = "TIME", default_value = "6h")]
     since: Duration,
-    /// A configuration besides those of the package and of `pflex up`. Once for each.
+    /// Also collect this configuration file, besides those of the package and of `pflex up`. Repeatable.
     #[arg(long, value_name = "FILE")]
     config: Vec<PathBuf>,
-    /// A log besides the journal and those of `pflex up`. Once for each.
+    /// Also collect this log file, besides the journal and the logs of `pflex up`. Repeatable.
     #[arg(long, value_name = "FILE")]
     log: Vec<PathBuf>,
     #[command(flatten)]
@@ -64,13 +63,15 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<(), Failure> {
 fn parse_period(text: &str) -> Result<Duration, String> {
     let now_ms = wall_ms();
     let period_ms = now_ms.checked_sub(parse_since(text)?.resolve(now_ms)).filter(|ms| *ms > 0);
-    period_ms.map(Duration::from_millis).ok_or_else(|| "it is not in the past; a date without a zone is in UTC".into())
+    period_ms
+        .map(Duration::from_millis)
+        .ok_or_else(|| "the time must be in the past; a date without a zone is in UTC".into())
 }
 
-/// What a program prints. Some report a bad state by their exit status, and their output is wanted all the more.
+/// Returns a program's stdout, even if it exits non-zero: some programs report a bad state that way.
 async fn output_of(command: &mut Command) -> Part {
     let run = tokio::time::timeout(PROGRAM_LIMIT, command.stdin(Stdio::null()).kill_on_drop(true).output());
-    let output = run.await.map_err(|_| "it did not end in time")?.map_err(|error| error.to_string())?;
+    let output = run.await.map_err(|_| "the program timed out")?.map_err(|error| error.to_string())?;
     if output.status.success() || !output.stdout.is_empty() {
         return Ok(output.stdout);
     }

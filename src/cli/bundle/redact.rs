@@ -1,17 +1,17 @@
-//! Takes secrets out of what goes into a bundle. Pure.
+//! Redacts secrets from the contents of a support bundle.
 //!
-//! pflex logs no secrets and its configurations only name the files that hold them. People paste them all the same: into comments,
-//! under keys that do not exist, into URLs, and onto command lines that the journal records.
+//! pflex logs no secrets, and its configurations only name the files that hold them. Users still paste secrets into
+//! comments, unknown keys, URLs, and command lines that the journal records.
 
 use toml::{Table, Value};
 
 const REDACTED: &str = "REDACTED";
-/// Tokens, keys and login codes are `pflex_` and 80 hexadecimal digits. Names of modules and metrics begin alike.
+/// Tokens, keys and login codes are `pflex_` plus 80 hex digits. Module and metric names share the prefix.
 const TOKEN_PREFIX: &str = "pflex_";
 const LEAST_TOKEN_DIGITS: usize = 17;
 const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "auth"];
 
-/// Without tokens of pflex, and without the user and password of URLs.
+/// Redacts pflex tokens and the credentials in URLs.
 pub(super) fn text(text: &str) -> String {
     let text = blank_after(text, TOKEN_PREFIX, |rest| {
         Some(rest.bytes().take_while(u8::is_ascii_hexdigit).count()).filter(|digits| *digits >= LEAST_TOKEN_DIGITS)
@@ -19,13 +19,13 @@ pub(super) fn text(text: &str) -> String {
     blank_after(&text, "://", |rest| rest.split(['/', '"', ' ', '\n']).next()?.rfind('@'))
 }
 
-/// Without comments, and without the values of keys that sound like secrets.
+/// Drops comments and redacts the values of keys whose names suggest a secret.
 pub(super) fn configuration(mut table: Table) -> String {
     table.iter_mut().for_each(|(key, value)| blank(key, value));
     table.to_string()
 }
 
-/// `secret_bytes` says how much of what follows a marker is secret.
+/// Redacts text after each `marker`; `secret_bytes` returns how many bytes, if any.
 fn blank_after(text: &str, marker: &str, secret_bytes: impl Fn(&str) -> Option<usize>) -> String {
     let mut pieces = text.split(marker);
     let mut clean = pieces.next().unwrap_or_default().to_owned();

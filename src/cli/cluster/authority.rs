@@ -1,4 +1,5 @@
-//! `pflex cluster authority`: who signs the certificates of the cluster's processes.
+//! `pflex cluster authority`: manages the certificate authorities (CAs) that sign the certificates of the cluster's
+//! processes.
 
 use clap::Subcommand;
 use pflex_common::certificate::fingerprint;
@@ -17,28 +18,28 @@ use crate::{
 
 #[derive(Subcommand, Debug)]
 pub(in crate::cli) enum Verb {
-    /// List those that processes trust.
+    /// List the trusted certificate authorities (CAs).
     #[command(after_help = "Example:\n  pflex cluster authority list")]
     List {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Make another one, which signs from now on.
+    /// Create a new CA, which signs all certificates from now on.
     #[command(
-        after_help = "Processes get its certificates by themselves, within two hours, while everything goes on. The one before stays\n\
-        trusted until `drop`.\n\n\
-        Each MDM has the key. After taking out one that you do not trust, do both, and keep its host away from the\n\
-        cluster's ports until then: with the old key somebody can get certificates of the new authority, too, as long\n\
-        as the old one is trusted.\n\n\
-        Example:\n  pflex cluster authority rotate"
+        after_help = "Processes renew their certificates automatically within two hours, without downtime. The\n\
+                      previous CA stays trusted until you `drop` it.\n\n\
+                      Every MDM holds the CA key. After removing an untrusted MDM, run both `rotate` and `drop`,\n\
+                      and block its host from the cluster's ports until then: while the old CA is trusted, its key\n\
+                      can be used to obtain certificates from the new CA.\n\n\
+                      Example:\n  pflex cluster authority rotate"
     )]
     Rotate,
-    /// Trust one no longer: who has only its certificates is a stranger.
+    /// Stop trusting a CA. Processes that only have its certificates can no longer authenticate.
     #[command(after_help = "Example:\n  pflex cluster authority drop 1 --yes")]
     Drop {
-        /// Which, as `list` shows it.
+        /// The CA's generation, as shown by `list`.
         generation: u32,
-        /// Even if processes may have no other certificate yet: those must join again.
+        /// Drop it even if some processes may not have a newer certificate yet; those must join again.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -66,11 +67,11 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         }
         Verb::Drop { generation, force, confirm: args } => {
             let name = format!("authority {generation}");
-            let (what, action) = (format!("drop {name}"), format!("trust {name} no longer"));
+            let (what, action) = (format!("drop {name}"), format!("stop trusting {name}"));
             let request = DropAuthorityRequest { request: None, generation, force };
             let remove = async |session: &Session| change!(session, &what, JoiningClient.drop_authority(request));
             if confirmed(&session, args, &action, &generation.to_string(), remove).await?.is_some() {
-                eprintln!("{name} is trusted no more");
+                eprintln!("{name} is no longer trusted");
             }
             Ok(())
         }

@@ -1,7 +1,7 @@
-//! `pflex cluster backup` and `restore`.
+//! `pflex cluster backup`, and the verification of a backup file.
 //!
-//! A backup is received into a file beside the one asked for, read back and checked to its end, synced, and only then given
-//! its name, which must be free: there is never half a backup under a name that looks like one.
+//! The backup is written to a temporary file, synced, verified to its end, and only then linked to its final name,
+//! which must not exist. A file with the final name is therefore always complete.
 
 use std::{
     fs::{self, File},
@@ -24,17 +24,17 @@ use crate::{
     output::{Document, Record},
 };
 
-/// What a file holds, checked to its end.
+/// Summary of a backup file that was verified to its end.
 pub(super) struct Checked {
     pub(super) head: Head,
     rows: u64,
     bytes: u64,
 }
 
-/// Makes a backup of the cluster in `path`.
+/// Writes a backup of the cluster's metadata to `path`.
 pub(super) async fn back_up(tool: &Tool, path: &Path, fresh: Freshness) -> Result<(), Failure> {
     let what = format!("back up the cluster to {}", path.display());
-    // Said before anything is sent; the name is tried again at the end, when it counts.
+    // Fail early. The hard link below is the check that is safe against races.
     if path.exists() {
         return Err(taken(&what));
     }
@@ -68,7 +68,7 @@ async fn receive(session: &Session, what: &str, fresh: Freshness, path: &Path) -
     file.sync_all().map_err(|error| Failure::io(what, error))
 }
 
-/// Reads a backup to its end.
+/// Verifies a backup by reading it to its end.
 pub(super) fn check(path: &Path) -> Result<Checked, Failure> {
     let what = format!("read backup {}", path.display());
     let file = File::open(path).map_err(|error| Failure::io(&what, error))?;
@@ -83,7 +83,7 @@ pub(super) fn check(path: &Path) -> Result<Checked, Failure> {
 }
 
 fn taken(what: &str) -> Failure {
-    Failure::new(Exit::Conflict, format!("{what}: the file is there already"))
+    Failure::new(Exit::Conflict, format!("{what}: the file already exists"))
         .remedy("a backup never overwrites; choose another name")
 }
 
@@ -97,7 +97,7 @@ pub(super) fn record(path: &Path, checked: &Checked) -> Record {
         .column("bytes", "BYTES", checked.bytes)
 }
 
-/// A file on its way; gone when dropped.
+/// The temporary file of a backup in progress; deleted on drop.
 struct Partial(PathBuf);
 
 impl Partial {
@@ -105,7 +105,7 @@ impl Partial {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".partial-{}", std::process::id()));
         let partial = path.with_file_name(name);
-        // For its owner only: it has no secrets, but everything else about the cluster.
+        // Owner-only: a backup holds no secrets, but it describes the whole cluster.
         let mut options = File::options();
         options.write(true).create_new(true);
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
@@ -116,7 +116,7 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // A leftover is named as what it is.
+        // Failure is harmless: the `.partial` suffix identifies a leftover file.
         drop(fs::remove_file(&self.0));
     }
 }

@@ -1,7 +1,7 @@
-//! A cluster on several hosts goes over from plain text to TLS, or back, while it runs: what `pflex cluster secure` does first.
+//! Online migration of a multi-host cluster from plain text to TLS, or back: the first phase of `pflex cluster secure`.
 //!
-//! The processes take each step by themselves when the leader says so, and it says so as long as this command asks for it. An
-//! interrupted one leaves them where they are, which works; another run goes on from there.
+//! The leader moves all processes through the TLS modes for as long as this command keeps requesting it. If the command
+//! is interrupted, the cluster keeps working in its current modes, and another run resumes from there.
 
 use std::{
     path::PathBuf,
@@ -27,21 +27,21 @@ use crate::{
     units::format_duration,
 };
 
-/// The leader forgets a wish that is not repeated.
+/// The leader drops a migration request that is not repeated.
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// Within this time all processes that run say how far they are, also to a leader that has just begun.
+/// Every running process reports its TLS mode within this time, even to a newly elected leader.
 const ALL_SAY: Duration = Duration::from_secs(8);
-/// Names in a message; more would be a list.
+/// A message names at most this many processes and counts the rest.
 const MOST_NAMES: usize = 5;
 
-/// How far a cluster is.
+/// The progress of a cluster's TLS migration.
 pub(super) struct Switch {
     session: Session,
     now: EncryptReply,
 }
 
 impl Switch {
-    /// None: the MDMs are of an older build.
+    /// Fetches the current progress. Returns `None` if the MDMs are too old to support the migration.
     pub(super) async fn look(session: &Session) -> Result<Option<Self>, Failure> {
         match ask(session, EncryptionWish::Unspecified).await {
             Ok(now) => Ok(Some(Self { session: session.clone(), now })),
@@ -50,17 +50,18 @@ impl Switch {
         }
     }
 
-    /// Whether access cannot be closed before.
+    /// Whether the cluster must migrate to TLS before it can require authentication.
     pub(super) const fn is_needed(&self) -> bool {
         self.now.needed
     }
 
-    /// Whether the cluster would still take requests of this caller.
+    /// Whether this caller would still be accepted once authentication is required.
     pub(super) const fn knows_caller(&self) -> bool {
         self.now.known
     }
 
-    /// Ends the wish of an interrupted run, which the leader follows for some more seconds, and learns how far it got.
+    /// Cancels the request of an interrupted run, which the leader follows for a few more seconds, and refreshes the
+    /// progress.
     pub(super) async fn stop(&mut self) -> Result<(), Failure> {
         self.now = ask(&self.session, EncryptionWish::Off).await?;
         Ok(())
@@ -75,65 +76,65 @@ impl Switch {
         self.now.processes.iter().all(|row| at(row) == Some(Encryption::Require))
     }
 
-    /// Says what would happen, and who would hold it up.
+    /// Prints what the migration would do and which processes would block it.
     pub(super) async fn foretell(&mut self) -> Result<(), Failure> {
         self.hear_all().await?;
         for row in &self.now.processes {
             if let Some(why) = holds_up(row, EncryptionWish::On) {
-                eprintln!("{} would hold up the others: {why}", row.name);
+                eprintln!("{} would block the TLS migration: {why}", row.name);
             }
         }
         let going = self.now.processes.iter().filter(|row| at(row) != Some(Encryption::Require)).count();
-        eprintln!("{going} processes would go over to TLS while they run");
+        eprintln!("{going} processes would migrate to TLS without a restart");
         Ok(())
     }
 
-    /// Waits until every host requires TLS of the others.
+    /// Drives the migration until every process requires TLS.
     pub(super) async fn go_over(&mut self, tool: &Tool) -> Result<(), Failure> {
         let authority = self.authority().await?;
         let is_plain_mdm = |row: &EncryptionRow| row.kind() == ComponentKind::Mdm && at(row).is_none();
         let (limit, started, mut told) = (tool.options.timeout.unwrap_or(LONG), Instant::now(), String::new());
         let mut trusts = false;
         while self.now.needed {
-            // From the moment at which every MDM takes TLS this command uses it, too: later they take nothing else.
+            // Switch this command to TLS once every MDM accepts it, because the MDMs will later require it.
             if !trusts && !self.now.processes.iter().any(is_plain_mdm) {
                 authority.trust(&self.session)?;
                 trusts = true;
             }
             self.wait(EncryptionWish::On, (limit, started), &mut told).await?;
             if !self.now.needed {
-                // A leader that has just begun may not know yet who is behind.
+                // A newly elected leader may not know yet which processes lag behind.
                 self.hear_all().await?;
             }
         }
         for row in self.now.processes.iter().filter(|row| row.silent) {
-            eprintln!("{} does not answer; it takes its last step when it is back", row.name);
+            eprintln!("{} is not responding; it will finish the TLS migration when it returns", row.name);
         }
-        eprintln!("hosts speak nothing but TLS with one another now");
+        eprintln!("all traffic between hosts now uses TLS");
         Ok(())
     }
 
-    /// Waits until all speak plain text again.
+    /// Drives the migration backwards until every process uses plain text.
     pub(super) async fn go_back(&mut self, tool: &Tool, dry_run: bool) -> Result<(), Failure> {
         if dry_run {
-            eprintln!("hosts would speak plain text with one another again");
+            eprintln!("traffic between hosts would return to plain text");
             return Ok(());
         }
         let (limit, started, mut told) = (tool.options.timeout.unwrap_or(LONG), Instant::now(), String::new());
         let takes_plain_text = |row: &EncryptionRow| !row.silent && at(row) < Some(Encryption::Require);
         while !self.now.processes.iter().all(|row| !row.silent && at(row).is_none()) {
-            // Before the first MDM takes nothing else, and when all take it.
+            // Switch this command to plain text once every MDM accepts it, before the first one stops accepting TLS.
             let mut mdms = self.now.processes.iter().filter(|row| row.kind() == ComponentKind::Mdm);
             if mdms.all(takes_plain_text) {
                 distrust(&self.session)?;
             }
             self.wait(EncryptionWish::Off, (limit, started), &mut told).await?;
         }
-        eprintln!("hosts speak plain text with one another, as before");
+        eprintln!("traffic between hosts is in plain text again");
         Ok(())
     }
 
-    /// Says who has not taken the last step, and asks for the next one.
+    /// Prints which processes are pending and repeats the migration request. Fails after the timeout.
     async fn wait(
         &mut self,
         wish: EncryptionWish,
@@ -142,8 +143,8 @@ impl Switch {
     ) -> Result<(), Failure> {
         let missing = missing(&self.now.processes, wish);
         if started.elapsed() >= limit {
-            let what = format!("secure the cluster: after {} {missing}", format_duration(limit));
-            let remedy = "everything works as it is; run the command again to go on, or with --undo to go back";
+            let what = format!("secure the cluster: timed out after {}: {missing}", format_duration(limit));
+            let remedy = "the cluster keeps working; run the command again to resume, or with --undo to roll back";
             return Err(Failure::new(Exit::TimedOut, what).remedy(remedy));
         }
         if *told != missing {
@@ -152,7 +153,7 @@ impl Switch {
         }
         match ask(&self.session, wish).await {
             Ok(now) => self.now = now,
-            // An election, say. What everybody did stays done.
+            // Probably a leader election. Completed steps are persistent, so keep trying.
             Err(failure) if matches!(failure.exit(), Exit::Unreachable | Exit::TimedOut) => eprintln!("{failure}"),
             Err(failure) => return Err(failure),
         }
@@ -160,7 +161,7 @@ impl Switch {
         Ok(())
     }
 
-    /// Waits until each process has said something since now. Who does not is silent.
+    /// Waits for a fresh report from every process, and marks those that send none as `silent`.
     async fn hear_all(&mut self) -> Result<(), Failure> {
         let started = Instant::now();
         loop {
@@ -174,7 +175,7 @@ impl Switch {
         }
     }
 
-    /// Who signs the certificates, made if there is nobody.
+    /// Returns the cluster's CA certificates, creating a CA if none can sign.
     async fn authority(&self) -> Result<Authority, Failure> {
         let (session, what) = (&self.session, "secure the cluster");
         let authorities = async || {
@@ -184,7 +185,7 @@ impl Switch {
         let mut known = authorities().await?.authorities;
         if !known.iter().any(|authority| authority.signs) {
             let request = RotateAuthorityRequest { request: None };
-            change!(session, "make the cluster's authority", JoiningClient.rotate_authority(request))?;
+            change!(session, "create the cluster's CA", JoiningClient.rotate_authority(request))?;
             known = authorities().await?.authorities;
         }
         let cluster = cluster_id(&fetch(session, Freshness::Linearizable).await?);
@@ -193,14 +194,14 @@ impl Switch {
     }
 }
 
-/// Whom this user's commands are to trust.
+/// The cluster's CA certificates, and the directory in which this user stores them.
 struct Authority {
     dir: PathBuf,
     pem: String,
 }
 
 impl Authority {
-    /// From now on this command and later ones of this user speak TLS with the cluster.
+    /// Saves the certificates and makes this command, and this user's later ones, connect with TLS.
     fn trust(&self, session: &Session) -> Result<(), Failure> {
         make_private(&self.dir)?;
         durable::replace(&self.dir.join(AUTHORITY), self.pem.as_bytes())
@@ -229,20 +230,20 @@ fn at(row: &EncryptionRow) -> Option<Encryption> {
     Encryption::from_message(row.encryption())
 }
 
-/// Why a process does not go on; none: it does.
+/// Why a process blocks the migration, if it does.
 fn holds_up(row: &EncryptionRow, wish: EncryptionWish) -> Option<&'static str> {
     if row.silent {
-        return Some("it does not say how far it is; it is down, or of an older build");
+        return Some("no TLS mode reported; the process is down or runs an older release");
     }
     let end = if wish == EncryptionWish::Off { None } else { Some(Encryption::Require) };
-    (row.configured && at(row) != end).then_some("`tls_mode` in its configuration says how far it is")
+    (row.configured && at(row) != end).then_some("`tls_mode` in its configuration fixes its TLS mode")
 }
 
-/// Who is behind, for people.
+/// Describes which processes the migration is waiting for.
 fn missing(rows: &[EncryptionRow], wish: EncryptionWish) -> String {
     let holding: Vec<&EncryptionRow> = rows.iter().filter(|row| holds_up(row, wish).is_some()).collect();
     if let Some(why) = holding.first().and_then(|row| holds_up(row, wish)) {
-        return format!("the others wait for {}: {why}", names(&holding));
+        return format!("the TLS migration is blocked by {}: {why}", names(&holding));
     }
     let is_off = wish == EncryptionWish::Off;
     let furthest = if is_off { rows.iter().map(at).max() } else { rows.iter().map(at).min() };
@@ -254,7 +255,7 @@ fn missing(rows: &[EncryptionRow], wish: EncryptionWish) -> String {
         (Some(Encryption::Use | Encryption::Require), false) => "to require TLS",
         (Some(Encryption::Require), true) => "to accept plain text",
         (Some(Encryption::Use), true) => "to use plain text",
-        (Some(Encryption::Accept) | None, true) => "to forget TLS",
+        (Some(Encryption::Accept) | None, true) => "to disable TLS",
     };
     format!("waiting for {} {what}", names(&behind))
 }
@@ -281,12 +282,12 @@ mod tests {
     fn who_is_behind_is_named_and_who_holds_up_the_others_first() {
         let mut rows = vec![row("mdm1", pb::Encryption::Accept), row("sds1", pb::Encryption::None)];
         assert_eq!(missing(&rows, EncryptionWish::On), "waiting for sds1 to accept TLS");
-        assert_eq!(missing(&rows, EncryptionWish::Off), "waiting for mdm1 to forget TLS");
+        assert_eq!(missing(&rows, EncryptionWish::Off), "waiting for mdm1 to disable TLS");
         rows.push(EncryptionRow { silent: true, ..row("sdc7", pb::Encryption::None) });
-        assert!(missing(&rows, EncryptionWish::On).starts_with("the others wait for sdc7: it does not say"));
+        assert!(missing(&rows, EncryptionWish::On).starts_with("the TLS migration is blocked by sdc7: no TLS mode"));
         let configured = [EncryptionRow { configured: true, ..row("sds2", pb::Encryption::Require) }];
         assert!(missing(&configured, EncryptionWish::Off).contains("sds2: `tls_mode`"));
-        assert!(!missing(&configured, EncryptionWish::On).contains("tls_mode"), "it is where all go");
+        assert!(!missing(&configured, EncryptionWish::On).contains("tls_mode"), "it is already in the target mode");
         let many: Vec<_> = (0..9).map(|n| row(&format!("sds{n}"), pb::Encryption::Use)).collect();
         let said = missing(&many, EncryptionWish::On);
         assert_eq!(said, "waiting for sds0, sds1, sds2, sds3, sds4 and 4 more to require TLS");

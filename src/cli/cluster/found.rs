@@ -1,5 +1,5 @@
-//! `pflex cluster init --address HOST --data-dir DIR`: a new cluster from nothing. It has one MDM, an authority of its own, and an
-//! administrator whose password is shown here and nowhere else. All others join it with tokens.
+//! `pflex cluster init --address HOST --data-dir DIR`: creates a cluster with one MDM, its own CA, and an administrator
+//! whose password is printed once. All other processes join with join tokens.
 
 use std::path::{Path, PathBuf};
 
@@ -23,18 +23,18 @@ use crate::{
     units::parse_host,
 };
 
-/// Without those that look like others. 24 of them are more than anybody guesses.
+/// Omits characters that are easily confused. A password of 24 has about 119 bits of entropy.
 const LETTERS: &[u8] = b"abcdefghjkmnpqrstuvwxyz23456789";
 const PASSWORD_GROUPS: usize = 6;
 const GROUP_LETTERS: usize = 4;
 
-/// What is said of a new cluster.
+/// The flags that create a single-MDM cluster.
 #[derive(clap::Args, Clone, Debug)]
 pub(in crate::cli) struct NewCluster {
-    /// Begin a cluster whose first MDM others reach at this address.
+    /// Create a cluster whose first MDM is reachable at this address.
     #[arg(long, value_name = "HOST", requires = "data_dir", conflicts_with = "config", value_parser = parse_host)]
     address: Option<String>,
-    /// Where that MDM keeps its store, its certificates and its configuration.
+    /// Directory for that MDM's store, certificates and configuration.
     #[arg(long, value_name = "DIR", requires = "address")]
     data_dir: Option<PathBuf>,
     /// The name of the first administrator.
@@ -46,7 +46,7 @@ pub(in crate::cli) struct NewCluster {
 }
 
 impl NewCluster {
-    /// None: a configuration is given instead.
+    /// Creates the cluster. Returns `None` if `--config` was given instead of `--address`.
     pub(super) async fn begin(self, tool: &Tool) -> Option<Result<(), Failure>> {
         let (address, dir) = self.address.zip(self.data_dir)?;
         Some(begin(tool, &address, &dir, self.user, self.for_service).await)
@@ -57,16 +57,17 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
     let dir = std::path::absolute(dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))?;
     let file = only_member(ClusterId(Uuid::new_v4()), address, &dir)?;
     let api = file.members[0].api.clone();
-    let refuse = |exit, why: String| Failure::new(exit, format!("begin a cluster in {}: {why}", dir.display()));
+    let refuse = |exit, why: String| Failure::new(exit, format!("create a cluster in {}: {why}", dir.display()));
     let path = dir.join("mdm.toml");
     if path.exists() {
-        return Err(refuse(Exit::Conflict, "there is the configuration of an MDM already".to_owned()));
+        return Err(refuse(Exit::Conflict, "the directory already contains an MDM configuration".to_owned()));
     }
     make_private(&dir)?;
     let config = MdmConfig::try_from(file.clone()).map_err(|error| refuse(Exit::Usage, error.to_string()))?;
     let certificates = Certificates::in_data_dir(&dir);
     let key = PublicKey::of(certificates.own_key()?.public_key_raw());
-    let key = key.ok_or_else(|| refuse(Exit::Conflict, "the key that is there is of another kind".to_owned()))?;
+    let key =
+        key.ok_or_else(|| refuse(Exit::Conflict, "the existing private key has an unsupported type".to_owned()))?;
     let password = password();
     let founding = Founding { user: user.clone(), password: password.clone(), key };
     let given = found(&config, founding).await.map_err(|error| {
@@ -75,15 +76,15 @@ async fn begin(tool: &Tool, address: &str, dir: &Path, user: String, for_service
     })?;
     certificates.write(&given)?;
 
-    // Last: without it nothing was begun.
+    // Written last: the configuration marks the creation as complete.
     write_config(&path, &file)?;
-    eprintln!("the password of {user} is shown this once");
-    // An earlier cluster may have had this address.
+    eprintln!("the password of {user} is shown only once");
+    // Drop the cached members and logins of an earlier cluster at this address.
     members::forget_others(file.cluster, std::slice::from_ref(&api));
     logins::forget_stale(std::slice::from_ref(&api));
     if !for_service {
         if let Err(failure) = enter(address, api, certificates.dir()) {
-            eprintln!("this user's context file does not have the cluster: {failure}");
+            eprintln!("warning: cannot add the cluster to your context file: {failure}");
         }
         eprintln!("next: pflex mdm --config {}", path.display());
     }
@@ -106,7 +107,7 @@ pub(super) fn only_member(cluster: ClusterId, address: &str, dir: &Path) -> Resu
     };
     let (api, raft) = (endpoint(MDM_API)?, endpoint(MDM_RAFT)?);
     if api.is_wildcard() {
-        let why = format!("nobody finds an MDM at {address}; give an address that other hosts reach");
+        let why = format!("{address} is a wildcard address; give an address that other hosts can reach");
         return Err(Failure::new(Exit::Usage, why));
     }
     Ok(MdmConfigFile {
@@ -125,15 +126,15 @@ pub(super) fn only_member(cluster: ClusterId, address: &str, dir: &Path) -> Resu
 pub(super) fn write_config(path: &Path, file: &MdmConfigFile) -> Result<(), Failure> {
     let mut table = Table::try_from(file).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
     name_certificates(&mut table, &Certificates::in_data_dir(&file.data_dir));
-    let text = format!("# The first MDM of its cluster. Others come with `pflex cluster join-token create`.\n{table}");
+    let text = format!("# The cluster's first MDM. Add others with `pflex cluster join-token create`.\n{table}");
     durable::replace_private(path, text.as_bytes()).map_err(|error| Failure::io(&error, error.io().kind().into()))
 }
 
-/// Commands of this user go to the cluster from now on.
+/// Makes the new cluster this user's current context.
 fn enter(address: &str, api: Endpoint, tls: &Path) -> Result<(), Failure> {
     let before = ContextFile::change(&context::path()?, |file| file.set_secured(address, vec![api], tls.to_owned()))?;
     if let Some(before) = before {
-        eprintln!("commands go to this cluster now; `--context {before}` is the one of before");
+        eprintln!("the new cluster is now the current context; use `--context {before}` for the previous one");
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! `pflex cluster init`: the empty store of one of a new cluster's first MDMs.
+//! `pflex cluster init --config FILE`: creates the empty store of one of a new cluster's initial MDMs.
 //!
-//! Run once on each of them. A store lost later is never made again under its old id (S18): it would vote twice.
+//! Run once on each of them. A lost store must never be recreated under its old id (S18): the MDM could vote twice in
+//! one term.
 
 use std::path::Path;
 
@@ -15,30 +16,30 @@ use crate::{
     output::{Document, Record},
 };
 
-/// Makes the store of the MDM that `config` configures.
+/// Creates the store of the MDM configured in `config`.
 pub(super) async fn init(tool: &Tool, config: &Path) -> Result<(), Failure> {
     let file = MdmFile::load(config)?;
-    let refuse = |why: String| Failure::new(Exit::Conflict, format!("make a store for {}: {why}", config.display()));
+    let refuse = |why: String| Failure::new(Exit::Conflict, format!("create a store for {}: {why}", config.display()));
     if file.file.join.is_some() {
-        let why = "an MDM that joins a cluster makes its store itself at its first start".to_owned();
+        let why = "a joining MDM creates its store at its first start".to_owned();
         return Err(refuse(why).remedy("start it with `pflex mdm --config FILE`, then `pflex cluster add-node`"));
     }
     // Two clusters with one id would accept one another's disks.
     if file.file.cluster.0.is_nil() {
         let why = format!("configuration {}: `cluster` is the example's all-zero id", config.display());
-        let remedy = format!("give all MDMs the same new one, such as {}", uuid::Uuid::new_v4());
+        let remedy = format!("set the same new id on all MDMs, such as {}", uuid::Uuid::new_v4());
         return Err(Failure::new(Exit::Usage, why).remedy(remedy));
     }
     if let Some(mdm) = file.who_has_a_leader().await {
-        let why = format!("the cluster has a leader already, says the MDM at {mdm}; nothing was changed");
-        return Err(refuse(why).remedy("an MDM that lost its store comes back with `pflex cluster replace-node`"));
+        let why = format!("the cluster already has a leader, according to the MDM at {mdm}; nothing was changed");
+        return Err(refuse(why).remedy("replace an MDM that lost its store with `pflex cluster replace-node`"));
     }
     daemon::init(&file.resolved).map_err(|error| {
         let exit = match &error {
             DaemonError::Store(StoreError::Exists { .. }) => Exit::Conflict,
             _ => Exit::Failed,
         };
-        Failure::new(exit, format!("make a store for {}: {error}", config.display())).cause(error)
+        Failure::new(exit, format!("create a store for {}: {error}", config.display())).cause(error)
     })?;
     eprintln!("next, once each MDM of the configuration has its store: pflex mdm --config {}", config.display());
     let written = file.file;

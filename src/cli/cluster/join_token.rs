@@ -1,4 +1,4 @@
-//! `pflex cluster join-token`: with one of these a process on another host becomes a part of the cluster, once.
+//! `pflex cluster join-token`: single-use tokens with which a process on another host joins the cluster.
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -22,19 +22,19 @@ use crate::{
     units::{format_duration, parse_duration},
 };
 
-/// For a token that is used at once.
+/// Lifetime of the token that `certify` creates and uses immediately.
 const MOMENT_MS: u64 = 60_000;
 
-/// As what a process joins.
+/// The role of a joining process.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::cli) enum RoleArg {
-    /// Keeps the metadata.
+    /// Metadata manager.
     Mdm,
-    /// Keeps blocks.
+    /// Storage server.
     Sds,
-    /// Serves volumes.
+    /// Storage client.
     Sdc,
-    /// Is a console.
+    /// Management console.
     Mgmt,
 }
 
@@ -62,40 +62,41 @@ impl RoleArg {
 
 #[derive(Subcommand, Debug)]
 pub(in crate::cli) enum Verb {
-    /// Make a token and print it, this once.
-    #[command(after_help = "It lets one process join, in this role and no other.\n\n\
-        Examples:\n  pflex cluster join-token create --role sds\n  \
+    /// Create a join token. It is printed only once.
+    #[command(after_help = "The token lets exactly one process join, and only in the given role.\n\n\
+        Examples:\n  \
+        pflex cluster join-token create --role sds\n  \
         pflex sds --join TOKEN@10.0.0.1:8001 --data-dir /var/lib/pflex/sds --device /dev/sdb     on the new host")]
     Create {
-        /// As what the process joins.
+        /// The role of the joining process.
         #[arg(long, value_enum)]
         role: RoleArg,
-        /// How long it is good, like 30m or 2d.
+        /// How long the token is valid, like 30m or 2d.
         #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "1h")]
         ttl: Duration,
-        /// The name that an SDS, SDC or console gets [default: the next free one]. One that exists gets new certificates.
+        /// Name of the server, client or console [default: the next free name]. An existing one gets new certificates.
         #[arg(long)]
         name: Option<String>,
-        /// The protection domain of an SDS [default: the only one].
+        /// The protection domain of a server [default: the only domain].
         #[arg(long, add = Of::Domains.candidates())]
         domain: Option<String>,
-        /// The fault set of an SDS [default: it fails alone].
+        /// The fault set of a server [default: none; it fails independently].
         #[arg(long, add = Of::FaultSets.candidates())]
         fault_set: Option<String>,
-        /// Succeed if there is a good token for this role and name already, which cannot be printed again.
+        /// Succeed if a valid token for this role and name already exists. That token cannot be printed again.
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// List the tokens that can be used, and those that were.
+    /// List join tokens, both unused and used.
     #[command(after_help = "Example:\n  pflex cluster join-token list")]
     List {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Remove a token: from now on nobody joins with it, and a console that did is refused.
+    /// Delete a join token. It can no longer be used, and a console that joined with it loses access.
     #[command(after_help = "Example:\n  pflex cluster join-token delete 17 --yes")]
     Delete {
-        /// Its number, as `list` shows it.
+        /// The token's id, as shown by `list`.
         id: u64,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -123,7 +124,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
             };
             let reply = change!(session, "create a join token", JoiningClient.create_token(request))?;
             let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
-            // `-o name` prints what `--join` takes, and nothing else.
+            // `-o name` prints exactly the value for `--join`.
             let row = Record::new(&invitation).column("id", "ID", reply.id).column("join", "JOIN", &invitation);
             tool.print(&Document::One(row))
         }
@@ -150,13 +151,13 @@ async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<JoinTokenRow>, 
     Ok(ask!(session, "list join tokens", fresh, JoiningClient.list_tokens(request))?.tokens)
 }
 
-/// `pflex cluster certify`: certificates for a process that is a part of the cluster already. It joins once more, in its own place.
+/// `pflex cluster certify`: issues certificates to an existing process by joining again under its name.
 pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, tool: &Tool) -> Result<(), Failure> {
     let (session, what) = (tool.session()?, format!("certify {name}"));
     let certificates = Certificates::at(dir.to_owned());
     let public_key = certificates.own_key()?.public_key_raw().to_vec();
     let (kind, name) = (role.kind().into(), name.to_owned());
-    // It must be there: a slip of the pen must not make another one. Consoles are not in the topology.
+    // The process must exist, so that a typo does not add a new one. Consoles are not in the topology.
     let request = TopologyRequest { stale: false };
     let known = ask!(session, &what, Freshness::Linearizable, DiscoveryClient.topology(request))?.components;
     if role != RoleArg::Mgmt && !known.iter().any(|component| component.kind == kind && component.name == name) {
@@ -169,16 +170,16 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, tool: &Tool) 
     let request = JoinRequest { token, kind, public_key, hosts, ..JoinRequest::default() };
     let reply = ask!(session, &what, Freshness::Linearizable, JoiningClient.join(request))?;
     certificates.write(&reply.certificates.unwrap_or_default())?;
-    eprintln!("{} has its certificates in {}", reply.name, dir.display());
+    eprintln!("wrote the certificates of {} to {}", reply.name, dir.display());
     Ok(())
 }
 
 fn record(token: &JoinTokenRow) -> Record {
     let role = token.kind().as_str_name().trim_start_matches("COMPONENT_KIND_").to_lowercase();
     let state = match (token.used_by.as_str(), token.valid_ms) {
-        ("", 0) => "over".to_owned(),
-        ("", ms) => format!("good for {}", format_duration(Duration::from_millis(ms))),
-        (by, _) => format!("used by {by}"),
+        ("", 0) => Value::labelled_state("over", "expired"),
+        ("", ms) => format!("good for {}", format_duration(Duration::from_millis(ms))).into(),
+        (by, _) => format!("used by {by}").into(),
     };
     Record::new(token.id)
         .column("id", "ID", token.id)

@@ -1,4 +1,4 @@
-//! The configuration of an MDM, for the commands that make its store before it ever ran.
+//! Loads an MDM's configuration file for the commands that create or modify its store offline.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,14 +17,14 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// For one MDM to say that it has a leader.
+/// Timeout for asking one MDM whether it knows a leader.
 const ASK: Duration = Duration::from_secs(1);
 
-/// What the daemon would run with, and which MDMs its file names.
+/// An MDM's configuration, as written and as resolved, and the addresses of the MDMs that it lists.
 pub(super) struct MdmFile {
     pub(super) resolved: MdmConfig,
     pub(super) file: MdmConfigFile,
-    /// The directory of its certificates; none: it speaks plain text.
+    /// The certificate directory; `None` without TLS.
     pub(super) tls: Option<PathBuf>,
     others: Vec<Endpoint>,
 }
@@ -53,9 +53,9 @@ impl MdmFile {
         Ok(Self { resolved: MdmConfig::try_from(file.clone()).map_err(refuse)?, file, tls, others })
     }
 
-    /// An MDM of the file that answers and knows of a leader: then the cluster is alive.
+    /// Returns a listed MDM that knows a leader, which proves that the cluster is running.
     pub(super) async fn who_has_a_leader(&self) -> Option<&Endpoint> {
-        // Without the certificates, which may be lost, MDMs that require TLS do not tell.
+        // Best effort: the certificates may be lost, and then MDMs that require TLS do not answer.
         drop(self.tls.as_deref().map(identity::trust));
         for mdm in &self.others {
             let mut client = ClusterClient::new(mdm.channel_to(Expected::part(Part::Mdm)));

@@ -1,5 +1,5 @@
-//! `pflex cluster add-node`, `remove-node`, `replace-node`: one call a step until the MDM says that it is done. Running a
-//! command again goes on where it stopped.
+//! `pflex cluster add-node`, `remove-node` and `replace-node`: Raft membership changes. Each call advances one step,
+//! until the MDM reports completion. Rerunning a command resumes it.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -20,13 +20,13 @@ use crate::{
     units::format_duration,
 };
 
-/// Where a new node is.
+/// The addresses of a new MDM.
 #[derive(clap::Args, Clone, Debug)]
 pub(in crate::cli) struct Addresses {
-    /// Where the new node's client API listens.
+    /// Address of the new MDM's client API.
     #[arg(value_name = "API")]
     api: Endpoint,
-    /// Where its Raft port listens [default: as the node says].
+    /// Address of its Raft port [default: as reported by the new MDM].
     #[arg(value_name = "RAFT")]
     raft: Option<Endpoint>,
 }
@@ -38,7 +38,7 @@ impl Addresses {
     }
 }
 
-/// A change of the members.
+/// A Raft membership change.
 #[derive(Clone, Debug)]
 pub(in crate::cli) enum Change {
     Add(AddNodeRequest),
@@ -57,9 +57,9 @@ impl Change {
 
     fn what(&self) -> String {
         match self {
-            Self::Add(add) => format!("add mdm {}", add.id),
-            Self::Remove(remove) => format!("remove mdm {}", remove.id),
-            Self::Replace(replace) => format!("replace mdm {}", replace.old),
+            Self::Add(add) => format!("add MDM {}", add.id),
+            Self::Remove(remove) => format!("remove MDM {}", remove.id),
+            Self::Replace(replace) => format!("replace MDM {}", replace.old),
         }
     }
 
@@ -79,17 +79,17 @@ impl Change {
     }
 }
 
-/// Takes a member out, after asking: its id belongs to its store, and never comes back.
+/// Removes a member after confirmation: its id belongs to its store and can never be reused.
 pub(super) async fn remove(tool: &Tool, remove: RemoveNodeRequest, args: ConfirmArgs) -> Result<(), Failure> {
     let change = Change::Remove(remove);
-    // The MDM takes one that is gone for removed, as it must for a repeated call; a person made a mistake.
+    // The MDM treats an unknown member as removed, to keep retries idempotent. From a user, it is a mistake.
     let status = fetch(&tool.session()?, Freshness::Linearizable).await?;
     if !status.members.iter().any(|member| member.id == remove.id) {
         return Err(Failure::new(Exit::NotFound, format!("{}: it is not a member", change.what()))
-            .remedy("`pflex cluster status` shows those there are"));
+            .remedy("list the members with `pflex cluster status`"));
     }
     let (name, left) = (format!("mdm{}", remove.id), status.members.len() - 1);
-    let action = format!("remove {name} for good and leave {left} members");
+    let action = format!("permanently remove {name} and leave {left} members");
     if args.dry_run {
         change.check(&tool.session()?).await?;
     }
@@ -99,7 +99,7 @@ pub(super) async fn remove(tool: &Tool, remove: RemoveNodeRequest, args: Confirm
     run(tool, change, false).await
 }
 
-/// Does the change, or with `dry_run` only says what it would do.
+/// Runs the change to completion; with `dry_run`, only checks and describes it.
 pub(super) async fn run(tool: &Tool, change: Change, dry_run: bool) -> Result<(), Failure> {
     let session = tool.session()?;
     if dry_run {
@@ -122,7 +122,9 @@ pub(super) async fn run(tool: &Tool, change: Change, dry_run: bool) -> Result<()
         }
         if started.elapsed() >= wait {
             let what = format!("{}: not done within {}: {}", change.what(), format_duration(wait), reply.step);
-            return Err(Failure::new(Exit::TimedOut, what).remedy("run it again to go on, with a longer --timeout"));
+            return Err(
+                Failure::new(Exit::TimedOut, what).remedy("run the command again to resume, with a longer --timeout")
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `pflex cluster`: the MDM quorum.
+//! `pflex cluster`: MDM membership, cluster creation, security, backup and restore.
 
 mod authority;
 mod backup;
@@ -37,7 +37,7 @@ use crate::{
     output::{self, Document, Format, Record, Value},
 };
 
-/// What moves the whole state may take long.
+/// Default timeout for operations that transfer the whole MDM state or wait for every process.
 const LONG: Duration = Duration::from_secs(600);
 
 #[derive(clap::Args, Debug)]
@@ -51,220 +51,227 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Members, leader, term and revision; JSON unless -o says otherwise.
+    /// Show the members, leader, term and revision. Prints JSON unless -o is given.
     #[command(after_help = "Example:\n  pflex cluster status | jq .leader")]
     Status {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Begin a cluster: with one MDM that others join, or with a configuration that lists them all.
+    /// Create a cluster: with one MDM that others join, or from a configuration that lists all MDMs.
     #[command(
         arg_required_else_help = true,
-        after_help = "With --address it makes a secured cluster of one MDM, and shows the password of its first administrator. \
-        Others join\nwith `pflex cluster join-token create`.\n\n\
-        With --config it makes the empty store of one MDM, once on each of them before its first start. They have the same\n\
-        configuration but for their `id` and `data_dir` (deploy/mdm.toml).\n\n\
-        Examples:\n  pflex cluster init --address 10.0.0.1 --data-dir /var/lib/pflex/mdm\n  \
-        pflex cluster init --config /etc/pflex/mdm.toml"
+        after_help = "With --address, creates a secured cluster with one MDM and prints the password of its first\n\
+                      administrator. Add other processes with `pflex cluster join-token create`.\n\n\
+                      With --config, creates the empty store of one MDM. Run it once on each MDM before its first\n\
+                      start. Their configurations differ only in `id` and `data_dir` (deploy/mdm.toml).\n\n\
+                      Examples:\n  \
+                      pflex cluster init --address 10.0.0.1 --data-dir /var/lib/pflex/mdm\n  \
+                      pflex cluster init --config /etc/pflex/mdm.toml"
     )]
     Init {
-        /// The configuration of the MDM.
+        /// The MDM's configuration file.
         #[arg(long, value_name = "FILE", required_unless_present = "address")]
         config: Option<PathBuf>,
         #[command(flatten)]
         new: NewCluster,
     },
-    /// Who signs the certificates of the cluster's processes.
+    /// Manage the certificate authority (CA) that signs the certificates of the cluster's processes.
     #[command(arg_required_else_help = true, after_help = "Example:\n  pflex cluster authority list")]
     Authority {
         #[command(subcommand)]
         verb: authority::Verb,
     },
-    /// Give a process that the cluster has already a certificate of the cluster's authority. Run it on that process's host.
+    /// Issue a certificate from the cluster's CA to an existing process. Run it on that process's host.
     #[command(
-        after_help = "For a cluster that has none yet (`pflex cluster authority rotate` makes the authority first), and for a process \
-        that was\noff so long that its certificate is over. `tls_certificates` in its configuration names the directory.\n\n\
-        Example:\n  pflex cluster certify sds sds1 /var/lib/pflex/sds1/tls"
+        after_help = "Use it in a cluster without certificates (first create the CA with `pflex cluster authority\n\
+                      rotate`), or for a process whose certificate expired while it was stopped. The directory is\n\
+                      `tls_certificates` in the process's configuration.\n\n\
+                      Example:\n  pflex cluster certify sds sds1 /var/lib/pflex/sds1/tls"
     )]
     Certify {
-        /// What the process is.
+        /// The role of the process.
         #[arg(value_enum)]
         role: join_token::RoleArg,
-        /// Its name, as `list` shows it; of an MDM `mdm1`.
+        /// The name of the process, as shown by `list`; for an MDM, like `mdm1`.
         name: String,
-        /// Where its certificates belong. A key that is there stays.
+        /// The certificate directory. An existing private key is kept.
         dir: PathBuf,
     },
-    /// Let processes on other hosts join, each with a token that is good once.
+    /// Manage single-use tokens with which processes on other hosts join the cluster.
     #[command(arg_required_else_help = true, after_help = "Example:\n  pflex cluster join-token create --role sds")]
     JoinToken {
         #[command(subcommand)]
         verb: join_token::Verb,
     },
-    /// Say whether the next host may be upgraded, or what holds that up.
-    #[command(
-        after_help = "It shows the versions in use and checks stored formats, the quorum, the servers and the placement \
-        groups.\nThe exit status is 0 if one host may be restarted now, and 4 if not.\n\n\
-        Examples:\n  pflex cluster upgrade-check --wait\n  pflex cluster upgrade-check --to 0.1.0"
-    )]
+    /// Check whether the next host can be upgraded, and show what blocks it.
+    #[command(after_help = "Shows the versions in use, and checks stored formats, the quorum, the servers and the\n\
+                      placement groups. The exit status is 0 if one host can be restarted now, and 4 if not.\n\n\
+                      Examples:\n  pflex cluster upgrade-check --wait\n  pflex cluster upgrade-check --to 0.1.0")]
     UpgradeCheck(upgrade::Args),
-    /// Hand leadership over.
+    /// Transfer Raft leadership to another MDM.
     #[command(after_help = "Example:\n  pflex cluster transfer-leader 2")]
     TransferLeader {
-        /// The member that is to lead [default: the most up-to-date follower].
+        /// The new leader [default: the most up-to-date follower].
         #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
         to: Option<u64>,
     },
-    /// Add a node; it gets the log first and votes once it has it.
-    #[command(
-        after_help = "The node must run already, from a configuration with a `join` section (deploy/mdm-join.toml). \
-        Running the command again goes on where it stopped.\n\n\
-        Example:\n  pflex cluster add-node 4 10.0.0.4:8001"
-    )]
+    /// Add an MDM. It joins as a learner and becomes a voter once it has caught up.
+    #[command(after_help = "The MDM must already be running, with a `join` section in its configuration\n\
+                      (deploy/mdm-join.toml). If the command is interrupted, run it again to resume.\n\n\
+                      Example:\n  pflex cluster add-node 4 10.0.0.4:8001")]
     AddNode {
-        /// The new node's id, as its configuration has it; never one that another store had.
+        /// The new MDM's id, as in its configuration. Never reuse the id of another store.
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
         #[command(flatten)]
         addresses: Addresses,
-        /// Say what would happen and do nothing.
+        /// Show what would happen without changing anything.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Take a node out; a leader hands over first.
+    /// Remove an MDM. A leader transfers its leadership first.
     #[command(after_help = "Example:\n  pflex cluster remove-node 4 --yes")]
     RemoveNode {
-        /// The member.
+        /// The MDM's id.
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
-        /// Even if fewer than a majority of those left can be reached: nothing can be decided then.
+        /// Remove it even if no majority of the remaining MDMs is reachable. The cluster then has no quorum.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Have the leader build a snapshot of its state now.
+    /// Make the leader take a Raft snapshot now.
     #[command(after_help = "Example:\n  pflex cluster snapshot")]
     Snapshot,
-    /// Write the whole state of the MDMs to a file, while they serve.
+    /// Back up the cluster's metadata to a file, while the MDMs keep serving.
     #[command(
-        after_help = "The file is checked to its end before it gets its name, and never overwrites another. It holds no \
-        secrets;\na cluster restored from it makes new ones. It holds no data of volumes.\n\n\
-        If most MDMs are lost for good, `--stale` takes what one of those left knows; `--mdm` chooses which. It may lack the\n\
-        last moment before the loss.\n\n\
-        Examples:\n  pflex cluster backup /backup/pflex-2026-01-31\n  pflex --mdm 10.0.0.1:8001 cluster backup --stale last-state"
+        after_help = "The file is verified before it gets its name, and never overwrites another file. It contains\n\
+                      no volume data and no secrets; a restored cluster generates new secrets.\n\n\
+                      If a majority of the MDMs is permanently lost, `--stale` backs up the state of one survivor,\n\
+                      chosen with `--mdm`. That state may lack the last changes before the loss.\n\n\
+                      Examples:\n  \
+                      pflex cluster backup /backup/pflex-2026-01-31\n  \
+                      pflex --mdm 10.0.0.1:8001 cluster backup --stale last-state"
     )]
     Backup {
-        /// The new file.
+        /// The file to create.
         file: PathBuf,
-        /// What one MDM knows, without a leader: when most MDMs are lost for good.
+        /// Back up one MDM's local state without a leader; for when a majority of the MDMs is permanently lost.
         #[arg(long)]
         stale: bool,
     },
-    /// Bring the cluster back when the MDMs are lost, from a backup or from the servers: makes the store of one MDM.
-    #[command(
-        after_help = "Pools, servers, clients, volumes, snapshots and mappings come from the storage servers, as they were \
-        last. Users, schedules,\nlabels and settings come from the backup, if there is one. The MDM of the configuration \
-        becomes a cluster of its own;\nothers join it with `add-node`, with empty stores. Placement groups are served only \
-        after `pflex cluster end-recovery`.\nRefused while an MDM of the configuration knows of a leader.\n\n\
-        Examples:\n  pflex cluster restore /backup/pflex-2026-01-31 --config /etc/pflex/mdm.toml\n  \
-        pflex cluster restore --from-servers --ca ca-cert.pem --config /etc/pflex/mdm.toml"
-    )]
+    /// Recover from the loss of all MDMs: rebuild one MDM's store from a backup or from the storage servers.
+    #[command(after_help = "Pools, servers, clients, volumes, snapshots and mappings are restored from the storage\n\
+                      servers, in their latest state. Users, schedules, labels and settings come from the backup,\n\
+                      if there is one. The configured MDM becomes a single-member cluster; add others with\n\
+                      `add-node`, with empty stores. Placement groups serve IO only after `pflex cluster\n\
+                      end-recovery`. Refused while any MDM in the configuration knows a leader.\n\n\
+                      Examples:\n  \
+                      pflex cluster restore /backup/pflex-2026-01-31 --config /etc/pflex/mdm.toml\n  \
+                      pflex cluster restore --from-servers --ca ca-cert.pem --config /etc/pflex/mdm.toml")]
     Restore {
-        /// The backup.
+        /// The backup file.
         #[arg(required_unless_present = "from_servers")]
         file: Option<PathBuf>,
         #[command(flatten)]
         servers: restore_from_servers::FromServers,
-        /// The configuration of the MDM that is to begin; its `data_dir` must hold no store.
+        /// The configuration file of the MDM to restore; its `data_dir` must not contain a store.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// The hosts of MDMs have new addresses: change them in the store of an MDM that is stopped.
+    /// Change the MDMs' addresses in the store of a stopped MDM.
     #[command(
-        after_help = "When all MDM hosts move to another network, no MDM finds another, and there is no leader. Stop all MDMs, \
-        put the\nnew addresses into their configurations, run this on each MDM host, and start them. Without ID=API the \
-        addresses\nare those of the configuration; an MDM that was added later is not in it and must be given.\n\n\
-        Examples:\n  pflex cluster readdress --config /etc/pflex/mdm.toml\n  \
-        pflex cluster readdress --config /etc/pflex/mdm.toml 1=10.1.0.1:8001 2=10.1.0.2:8001 4=10.1.0.4:8001"
+        after_help = "When all MDM hosts move to another network, the MDMs cannot reach each other and there is no\n\
+                      leader. Stop all MDMs, put the new addresses into their configurations, run this command on\n\
+                      each MDM host, and start them again. Without ID=API the addresses come from the\n\
+                      configuration; an MDM that was added later is not listed there and must be given.\n\n\
+                      Examples:\n  \
+                      pflex cluster readdress --config /etc/pflex/mdm.toml\n  \
+                      pflex cluster readdress --config /etc/pflex/mdm.toml 1=10.1.0.1:8001 2=10.1.0.2:8001 \
+                      4=10.1.0.4:8001"
     )]
     Readdress {
-        /// Where a member's client API is now; `ID=API,RAFT` if the port of its Raft changes too.
+        /// A member's new client API address; `ID=API,RAFT` if its Raft port changes too.
         #[arg(value_name = "ID=API")]
         members: Vec<Given>,
-        /// The configuration of the MDM.
+        /// The MDM's configuration file.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// Say what would change and do nothing.
+        /// Show what would change without changing anything.
         #[arg(long)]
         dry_run: bool,
     },
-    /// After a restore: every SDS has reported, placement groups may be served again.
-    #[command(
-        after_help = "Each SDS reports the newest configurations it knows when it starts; those decide which copies hold every\n\
-        acknowledged write. It is refused while one has not reported (`pflex status` names them). A group whose only\n\
-        in-sync copies are on servers given up stays unavailable until they return, or `pflex pg force-promote`.\n\
-        Such a pool waits for all its servers; run this a second time to serve what is there.\n\n\
-        Examples:\n  pflex cluster end-recovery\n  pflex cluster end-recovery --without sds3 --yes"
-    )]
+    /// Finish a restore: once every server has reported, let the placement groups serve IO again.
+    #[command(after_help = "At startup each server reports the newest placement group (PG) configurations it knows,\n\
+                      which determine the replicas that hold every acknowledged write. Refused until every server\n\
+                      has reported (`pflex status` names the missing ones). A PG whose only in-sync replicas are\n\
+                      on servers given with --without stays unavailable until they return, or until `pflex pg\n\
+                      force-promote`. Such a pool waits for all its servers; run this command a second time to\n\
+                      serve the data that is available.\n\n\
+                      Examples:\n  pflex cluster end-recovery\n  pflex cluster end-recovery --without sds3 --yes")]
     EndRecovery {
-        /// A server that is lost for good; what only it knew or holds is given up. Once for each.
+        /// A permanently lost server; metadata and data that only it holds are abandoned. Repeatable.
         #[arg(long, value_name = "SDS", add = Of::Servers.candidates())]
         without: Vec<String>,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Make a new generation of the secret that signs IO tokens.
-    #[command(
-        after_help = "It signs once every live SDS has it, and the old one goes when its last token has expired, a minute \
-        later;\nIO goes on meanwhile. `pflex cluster status` shows how far that is.\n\n\
-        Example:\n  pflex cluster rotate-secret"
-    )]
+    /// Rotate the secret that signs IO tokens.
+    #[command(after_help = "The new secret is used once every active server has it. The old one is dropped a minute\n\
+                      later, when its last token has expired. IO is not interrupted. `pflex cluster status` shows\n\
+                      the progress.\n\n\
+                      Example:\n  pflex cluster rotate-secret")]
     RotateSecret,
-    /// Take requests only of callers that the cluster knows.
+    /// Require authentication for all requests, and TLS between hosts.
     #[command(
-        after_help = "Known are users who logged in (`pflex login`), programs with a key, and on the members' own host the user who \
-        runs them.\nClusters that `pflex up` makes are so from the beginning.\n\n\
-        If the cluster is on several hosts and in plain text, its processes go over to TLS first, step by step, while IO goes\n\
-        on. The command waits for them and names who is missing. Interrupted, it is finished by running it again.\n\n\
-        Examples:\n  pflex cluster secure --dry-run\n  pflex cluster secure --timeout 30m\n  pflex cluster secure --undo"
+        after_help = "Authenticated callers are users who logged in (`pflex login`), programs with an API key,\n\
+                      and, on an MDM's host, the user who runs the MDM. Clusters created by `pflex up` are secured\n\
+                      from the start.\n\n\
+                      A cluster that spans several hosts in plain text first migrates to TLS, step by step,\n\
+                      without interrupting IO. The command waits for all processes and names those that are\n\
+                      pending. If it is interrupted, run it again to resume.\n\n\
+                      Examples:\n  \
+                      pflex cluster secure --dry-run\n  \
+                      pflex cluster secure --timeout 30m\n  \
+                      pflex cluster secure --undo"
     )]
     Secure {
-        /// Take requests of everybody again; before all hosts require TLS, also go back to plain text.
+        /// Accept unauthenticated requests again. Also rolls back an unfinished TLS migration.
         #[arg(long)]
         undo: bool,
-        /// Say what would happen and who would hold it up, and do nothing.
+        /// Show what would happen and which processes would block it, without changing anything.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Put a new node in the place of a member, dead or alive, in one step.
-    #[command(after_help = "A node that lost its disk comes back this way, under a new id.\n\n\
+    /// Replace an MDM, running or not, with a new one in one step.
+    #[command(after_help = "Use this to bring back an MDM that lost its disk, under a new id.\n\n\
         Example:\n  pflex cluster replace-node 2 4 10.0.0.4:8001")]
     ReplaceNode {
-        /// The member that goes.
+        /// The id of the MDM to remove.
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         old: u64,
-        /// The new node's id.
+        /// The new MDM's id.
         #[arg(value_name = "NEW", value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
         #[command(flatten)]
         addresses: Addresses,
-        /// Say what would happen and do nothing.
+        /// Show what would happen without changing anything.
         #[arg(long)]
         dry_run: bool,
     },
 }
 
 pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
-    // These know their MDMs from a configuration file: there is no cluster yet.
+    // These verbs run without a session or open their own: there may be no cluster yet.
     let verb = match verb {
         Verb::Init { config, new } => {
             return match (config, new.begin(tool).await) {
                 (_, Some(begun)) => begun,
                 (Some(config), None) => init::init(tool, &config).await,
-                (None, None) => unreachable!("clap wants one of them"),
+                (None, None) => unreachable!("clap requires --config or --address"),
             };
         }
         Verb::Certify { role, name, dir } => return join_token::certify(role, &name, &dir, tool).await,
@@ -294,7 +301,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
         Verb::Status { view } => {
             view.repeat(async || {
                 let status = fetch(&session, view.freshness()).await?;
-                // Scripts read this one, so JSON is the default here and a table on request.
+                // Scripts read this output, so the default format is JSON.
                 match tool.format(Format::Json) {
                     Format::Table | Format::Wide => {
                         output::print(&Document::One(summary(&status)), Format::Table)?;
@@ -363,7 +370,7 @@ pub(super) async fn fetch(session: &Session, fresh: Freshness) -> Result<Cluster
     Ok(status)
 }
 
-/// No leader is null: 0 is no member.
+/// The leader's id; the API uses 0 for no leader.
 fn leader(status: &ClusterStatus) -> Option<u64> {
     Some(status.leader).filter(|leader| *leader != 0)
 }

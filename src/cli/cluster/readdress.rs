@@ -1,4 +1,5 @@
-//! `pflex cluster readdress`: the hosts of MDMs have new addresses, and no MDM finds another. Offline, on each host.
+//! `pflex cluster readdress`: rewrites the members' addresses in a stopped MDM's store, after all MDM hosts have moved
+//! to another network.
 
 use std::{path::Path, str::FromStr};
 
@@ -32,7 +33,7 @@ impl FromStr for Given {
     }
 }
 
-/// Changes the addresses in the store of the MDM that `config` configures.
+/// Changes the addresses in the store of the MDM configured in `config`.
 pub(super) fn readdress(tool: &Tool, config: &Path, given: Vec<Given>, dry_run: bool) -> Result<(), Failure> {
     let file = MdmFile::load(config)?;
     let given: Vec<NewAddress> = given.into_iter().map(|given| given.0).collect();
@@ -46,9 +47,9 @@ pub(super) fn readdress(tool: &Tool, config: &Path, given: Vec<Given>, dry_run: 
         Failure::new(exit, format!("change addresses in the store of {}: {error}", config.display())).cause(error)
     })?;
     match (dry_run, members.iter().any(|member| member.before != member.after)) {
-        (_, false) => eprintln!("each member has the address that it is to have"),
+        (_, false) => eprintln!("all members already have these addresses"),
         (true, true) => eprintln!("nothing was changed"),
-        (false, true) => eprintln!("next: the same on each other MDM host, then start the MDMs"),
+        (false, true) => eprintln!("next: run this command on every other MDM host, then start the MDMs"),
     }
     tool.print(&Document::List("members", members.iter().map(row).collect()))
 }

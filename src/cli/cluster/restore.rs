@@ -1,4 +1,4 @@
-//! `pflex cluster restore` and `end-recovery`: a cluster whose MDMs are lost comes back from a backup (rule S19).
+//! `pflex cluster restore` and `end-recovery`: recovers a cluster whose MDMs are lost from a backup (rule S19).
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ use crate::{
     output::{Document, Record},
 };
 
-/// Makes the store of the MDM that `config` configures from `backup`.
+/// Creates the store of the MDM configured in `config` from `backup`.
 pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("restore {}", backup.display());
     let file = MdmFile::load(config)?;
@@ -34,12 +34,13 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
     refuse_with_leader(&file, &what).await?;
     if args.dry_run {
         daemon::check_restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
-        eprintln!("the backup is whole; a restore was not made");
+        eprintln!("the backup is valid; nothing was restored");
         return tool.print(&Document::One(record(backup, &checked)));
     }
     let cluster = file.resolved.cluster().to_string();
     let action = format!(
-        "restore cluster {cluster} from revision {}, and give up later changes of users, schedules, labels and settings",
+        "restore cluster {cluster} from revision {}, and discard later changes to users, schedules, labels and \
+             settings",
         checked.head.revision
     );
     if !confirm_to(args, &action, &cluster)? {
@@ -51,9 +52,9 @@ pub(super) async fn restore(tool: &Tool, backup: &Path, config: &Path, args: Con
 
 pub(super) async fn refuse_with_leader(file: &MdmFile, what: &str) -> Result<(), Failure> {
     let Some(mdm) = file.who_has_a_leader().await else { return Ok(()) };
-    let why = format!("{what}: the cluster has a leader, says the MDM at {mdm}; nothing was changed");
+    let why = format!("{what}: the cluster has a leader, according to the MDM at {mdm}; nothing was changed");
     Err(Failure::new(Exit::Conflict, why)
-        .remedy("a restore is for a cluster whose MDMs are lost; replace a lost one with `cluster replace-node`"))
+        .remedy("restore only when the quorum is lost; replace a single MDM with `pflex cluster replace-node`"))
 }
 
 pub(super) fn failure(what: &str, error: RestoreError) -> Failure {
@@ -68,7 +69,7 @@ pub(super) fn failure(what: &str, error: RestoreError) -> Failure {
     Failure::new(exit, format!("{what}: {error}")).cause(error)
 }
 
-/// Gives the restored MDM a certificate if it needs one, and says what comes next.
+/// Issues the restored MDM a certificate if it needs one, and prints the next steps.
 pub(super) async fn finish(tool: &Tool, file: &MdmFile, config: &Path, restored: &Restored) -> Result<(), Failure> {
     // A backup has no CA key with which the MDM could renew an expired certificate.
     let is_unusable =
@@ -76,7 +77,7 @@ pub(super) async fn finish(tool: &Tool, file: &MdmFile, config: &Path, restored:
     if let Some(dir) = file.tls.as_deref().filter(is_unusable) {
         replace_certificates(file, dir).await?;
     }
-    eprintln!("restored; next: start it with `pflex mdm --config {}`, start every SDS,", config.display());
+    eprintln!("restored; next: start the MDM with `pflex mdm --config {}`, start every server,", config.display());
     eprintln!("run `pflex cluster end-recovery`, and add other MDMs with `pflex cluster add-node`");
     let row = Record::new(restored.cluster.to_string())
         .column("cluster_id", "CLUSTER", restored.cluster.to_string())
@@ -86,22 +87,22 @@ pub(super) async fn finish(tool: &Tool, file: &MdmFile, config: &Path, restored:
     tool.print(&Document::One(row))
 }
 
-/// For an MDM whose certificates were lost with its store, or have expired.
+/// Issues new certificates to an MDM whose own were lost with its store or have expired.
 async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure> {
     let failed = |why: String| {
-        Failure::new(Exit::Failed, format!("make certificates in {}: {why}", dir.display()))
+        Failure::new(Exit::Failed, format!("create certificates in {}: {why}", dir.display()))
             .remedy("empty the data directory and restore again")
     };
     let certificates = Certificates::at(dir.to_owned());
     let key = PublicKey::of(certificates.own_key()?.public_key_raw());
-    let key = key.ok_or_else(|| failed("the key that is there is of another kind".to_owned()))?;
+    let key = key.ok_or_else(|| failed("the existing private key has an unsupported type".to_owned()))?;
     match daemon::recertify(&file.resolved, &key).await.map_err(|error| failed(error.to_string()).cause(error))? {
         None => eprintln!("put the certificate and key from your own authority into {}", dir.display()),
         Some(given) => {
             certificates.write(&given)?;
             let authority = dir.join(AUTHORITY);
             eprintln!(
-                "the cluster has a new authority: give every other process {} and restart it",
+                "the cluster has a new authority: copy {} to every other process and restart it",
                 authority.display()
             );
         }
@@ -109,19 +110,19 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
     Ok(())
 }
 
-/// Lets placement groups be served again. What only the SDSs in `without` know or hold is given up.
+/// Lets placement groups serve IO again, abandoning the metadata and data held only by the servers in `without`.
 pub(super) async fn end_recovery(tool: &Tool, without: Vec<String>, args: ConfirmArgs) -> Result<(), Failure> {
     let session = tool.session()?;
     let (what, names) = ("end the recovery", without.join(", "));
     let action = match without.as_slice() {
         [] => what.to_owned(),
-        _ => format!("{what} and give up what only {names} knew or holds"),
+        _ => format!("{what} and abandon the metadata and data held only by {names}"),
     };
     let args = ConfirmArgs { yes: args.yes || without.is_empty(), ..args };
     let request = EndRecoveryRequest { request: None, without };
     let end = async |session: &Session| change!(session, what, ClusterClient.end_recovery(request));
     let Some(reply) = confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
-    eprintln!("the recovery is over; placement groups may be served");
+    eprintln!("recovery has ended; placement groups can serve IO again");
     // The recovery has ended even if the status cannot be read.
     let reasons =
         super::fetch(&session, Freshness::Linearizable).await.map(|status| status.reasons).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! `pflex cluster restore --from-servers`: an empty store, which the storage servers fill from their catalogs (rule S19).
+//! `pflex cluster restore --from-servers`: creates an empty MDM store, which is then rebuilt from the storage servers'
+//! catalogs (rule S19).
 
 use std::path::{Path, PathBuf};
 
@@ -24,22 +25,22 @@ use crate::{
 
 const WHAT: &str = "restore from the servers";
 const NOT_ON_SERVERS: &str = "\
-The servers know domains, pools, devices, clients, volumes, snapshots, clones and mappings. They do not know these, which must be
-set up again: users and keys, snapshot schedules, labels, access limits, settings, the names of fault sets, and consoles.";
+The servers store domains, pools, devices, clients, volumes, snapshots, clones and mappings. These must be
+set up again: users and keys, snapshot schedules, labels, access limits, settings, fault set names, and consoles.";
 
 /// The flags of a restore without a backup.
 #[derive(clap::Args, Clone, Debug)]
 pub(in crate::cli) struct FromServers {
-    /// There is no backup: rebuild the cluster from its storage servers alone.
+    /// Rebuild the cluster from its storage servers alone, without a backup.
     #[arg(long, conflicts_with = "file")]
     from_servers: bool,
     /// With --from-servers and TLS: `tls/ca-cert.pem` of any storage server.
     #[arg(long, value_name = "FILE", conflicts_with = "file")]
     ca: Option<PathBuf>,
-    /// With --ca: the configuration is lost too; write a new one for an MDM that others reach at this address.
+    /// With --ca, if the configuration is lost too: write a new one for an MDM reachable at this address.
     #[arg(long, value_name = "HOST", requires_all = ["ca", "data_dir"], conflicts_with = "file", value_parser = parse_host)]
     address: Option<String>,
-    /// With --address: where that MDM keeps its store and its certificates.
+    /// With --address: directory for that MDM's store and certificates.
     #[arg(long, value_name = "DIR", requires = "address", conflicts_with = "file")]
     data_dir: Option<PathBuf>,
 }
@@ -78,11 +79,11 @@ impl FromServers {
 /// A new configuration for the cluster whose CA is in `pem`.
 fn new_member(config: &Path, address: &str, dir: &Path, pem: &str) -> Result<MdmFile, Failure> {
     if config.exists() {
-        let why = format!("{WHAT}: {} exists already", config.display());
+        let why = format!("{WHAT}: {} already exists", config.display());
         return Err(Failure::new(Exit::Conflict, why).remedy("leave out --address and --data-dir to use it"));
     }
     let Some((cluster, _)) = cluster_authorities(pem).into_keys().next() else {
-        return Err(usage("the CA is not one that the cluster made, so it does not name the cluster")
+        return Err(usage("the CA was not created by pflex, so it does not contain the cluster id")
             .remedy("write the configuration by hand; `cluster` is in identity.json of any storage server"));
     };
     let dir = std::path::absolute(dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))?;

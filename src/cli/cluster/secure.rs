@@ -1,8 +1,7 @@
-//! `pflex cluster secure`: from then on the cluster takes requests only of callers that it knows, and its hosts speak TLS with one
-//! another.
+//! `pflex cluster secure`: makes the cluster require authentication, and TLS between hosts.
 //!
-//! The second comes first, or processes on other hosts would be shut out: see [`Switch`]. A cluster of one host has nothing to do
-//! there.
+//! The migration to TLS ([`Switch`]) comes first, because otherwise processes on other hosts would be locked out. A
+//! single-host cluster skips it.
 
 use pflex_common::mdm::Patience;
 use pflex_proto::pb::{
@@ -19,13 +18,13 @@ use crate::{
 };
 
 const SECURE: &str = "secure the cluster";
-/// Whom the command makes if the cluster has nobody who could log in.
+/// The administrator that is created if the cluster has no users.
 const FIRST_USER: &str = "admin";
 
 pub(super) async fn secure(tool: &Tool, undo: bool, dry_run: bool) -> Result<(), Failure> {
     let session = tool.session()?;
     let Some(mut switch) = Switch::look(&session).await? else {
-        // The MDMs are of an older build.
+        // The MDMs are too old to support the TLS migration.
         return set_access(&session, undo, dry_run).await;
     };
     if undo {
@@ -35,7 +34,7 @@ pub(super) async fn secure(tool: &Tool, undo: bool, dry_run: bool) -> Result<(),
         if switch.is_half_done() {
             switch.go_back(tool, dry_run).await?;
         } else if switch.is_done() {
-            eprintln!("hosts go on speaking TLS with one another");
+            eprintln!("traffic between hosts still uses TLS");
         }
         return set_access(&session, undo, dry_run).await;
     }
@@ -44,24 +43,24 @@ pub(super) async fn secure(tool: &Tool, undo: bool, dry_run: bool) -> Result<(),
     }
     let is_first = !switch.knows_caller() && is_without_users(&session).await?;
     if !switch.knows_caller() && !is_first {
-        let what = format!("{SECURE}: this caller would be shut out");
+        let what = format!("{SECURE}: you are not authenticated and would be locked out");
         return Err(Failure::new(Exit::Conflict, what)
-            .remedy("log in first with `pflex login`, or ask on the host of an MDM as the user who runs it"));
+            .remedy("log in first with `pflex login`, or run this on an MDM's host as the user who runs the MDM"));
     }
     if dry_run {
         switch.foretell().await?;
         if is_first {
-            eprintln!("the cluster would get its first administrator, {FIRST_USER}, and show the password");
+            eprintln!("the first administrator, {FIRST_USER}, would be created and its password shown");
         }
-        eprintln!("the cluster would take requests only of callers that it knows");
+        eprintln!("the cluster would require authentication");
         return Ok(());
     }
     switch.go_over(tool).await?;
-    // Not before: the password would be in plain text on the network.
+    // Only after the migration: before it, the password would cross the network in plain text.
     if is_first {
         make_first(tool, &session).await?;
     }
-    // Another session, which says who calls now.
+    // A new session picks up the new login.
     set_access(&tool.session()?, undo, dry_run).await
 }
 
@@ -70,19 +69,19 @@ async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), 
     let request = SetAccessRequest { request: None, open: undo, dry_run };
     let reply = change!(session, what, UsersClient.set_access(request))?;
     for component in &reply.shut_out {
-        eprintln!("{component} would be shut out");
+        eprintln!("{component} would be locked out");
     }
     if dry_run {
         let request = SetAccessRequest { dry_run: false, ..request };
         confirm::dry_run(session, async |session| change!(session, what, UsersClient.set_access(request))).await?;
     }
     let now = match (undo, reply.was_open == undo) {
-        (true, true) => "the cluster is open already",
-        (false, true) => "the cluster takes requests only of callers that it knows already",
-        (true, false) if dry_run => "everybody who reaches the cluster would be an administrator",
-        (false, false) if dry_run => "the cluster would take requests only of callers that it knows",
-        (true, false) => "everybody who reaches the cluster is an administrator now",
-        (false, false) => "the cluster takes requests only of callers that it knows now",
+        (true, true) => "the cluster is already open",
+        (false, true) => "the cluster already requires authentication",
+        (true, false) if dry_run => "anyone who can reach the cluster would have administrator rights",
+        (false, false) if dry_run => "the cluster would require authentication",
+        (true, false) => "anyone who can reach the cluster now has administrator rights",
+        (false, false) => "the cluster now requires authentication",
     };
     eprintln!("{now}");
     Ok(())
@@ -93,7 +92,7 @@ async fn is_without_users(session: &Session) -> Result<bool, Failure> {
     Ok(ask!(session, SECURE, Freshness::Linearizable, UsersClient.list_users(request))?.users.is_empty())
 }
 
-/// Makes the first administrator and logs this user in as that one. The password is shown here and nowhere else.
+/// Creates the first administrator, prints its password once, and logs in as it.
 async fn make_first(tool: &Tool, session: &Session) -> Result<(), Failure> {
     let (name, password) = (FIRST_USER.to_owned(), found::password());
     let create = CreateUserRequest {
@@ -102,8 +101,8 @@ async fn make_first(tool: &Tool, session: &Session) -> Result<(), Failure> {
         password: password.clone(),
         role: UserRole::Admin.into(),
     };
-    change!(session, "make the first administrator", UsersClient.create_user(create))?;
-    eprintln!("the password of {name} is shown this once");
+    change!(session, "create the first administrator", UsersClient.create_user(create))?;
+    eprintln!("the password of {name} is shown only once");
     let row = Record::new(&name).column("user", "USER", &name).column("password", "PASSWORD", &password);
     tool.print(&Document::One(row))?;
     let request = LoginRequest { user: name.clone(), password, ..LoginRequest::default() };

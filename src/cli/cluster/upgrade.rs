@@ -1,6 +1,6 @@
-//! `pflex cluster upgrade-check`: whether the next host may be restarted with another release, and what holds that up.
+//! `pflex cluster upgrade-check`: checks whether the next host can be restarted with another release.
 //!
-//! It asks only what every release answers, so a new command line can check an old cluster. [`judge`] is pure.
+//! Uses only RPCs that every release supports, so a new CLI can check an old cluster. [`judge`] is pure.
 
 use std::{
     collections::BTreeMap,
@@ -19,18 +19,18 @@ use crate::{
 };
 
 const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// A member that lacks more log entries than this is still catching up; a busy one lacks a few at any time.
+/// An MDM more than this many log entries behind is still catching up; a busy one always lags by a few.
 const MOST_LAG: u64 = 1_024;
-/// Names in one line; the others are counted.
+/// A message names at most this many objects and counts the rest.
 const MOST_NAMES: usize = 12;
 const POLL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
-    /// The release to go to, or back to [default: that of this program].
+    /// The release to upgrade or downgrade to [default: this program's release].
     #[arg(long, value_name = "VERSION", value_parser = parse_release)]
     to: Option<Release>,
-    /// Wait until nothing holds it up, for ten minutes or --timeout.
+    /// Wait until nothing blocks the upgrade, for up to 10 minutes or --timeout.
     #[arg(long)]
     wait: bool,
 }
@@ -44,11 +44,11 @@ struct Release {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verdict {
     Ok,
-    /// Worth knowing, and no reason to stop.
+    /// Informational; does not block the upgrade.
     Note,
-    /// Holds the upgrade up until the cluster has recovered.
+    /// Blocks the upgrade until the cluster has recovered.
     Wait,
-    /// No waiting helps.
+    /// Blocks the upgrade permanently.
     Never,
 }
 
@@ -95,7 +95,7 @@ fn parse_release(name: &str) -> Result<Release, String> {
         Some(command_version) => Ok(Release { name: name.to_owned(), command_version }),
         None if name == THIS_RELEASE => Ok(this_release()),
         None => {
-            Err(format!("pflex {THIS_RELEASE} does not know this release; a newer one is checked by its own program"))
+            Err(format!("pflex {THIS_RELEASE} does not know this release; check a newer release with its own binary"))
         }
     }
 }
@@ -146,7 +146,7 @@ fn quorum(status: &ClusterStatus) -> (Verdict, String) {
     }
 }
 
-/// A client that is switched off endangers no data.
+/// A stopped client endangers no data, so it is only a note.
 fn processes(status: &ClusterStatus) -> (Verdict, String) {
     for (kind, verdict) in [(ComponentKind::Sds, Verdict::Wait), (ComponentKind::Sdc, Verdict::Note)] {
         let started = status.components.iter().filter(|one| one.kind() == kind && one.registrations > 0);
@@ -163,10 +163,10 @@ fn groups(status: &ClusterStatus, pools: &[Pool]) -> (Verdict, String) {
     let single: Vec<_> = pools.iter().filter(|pool| pool.copies == 1).map(|pool| pool.name.as_str()).collect();
     if pgs_degraded + pgs_unavailable > 0 {
         let counts =
-            format!("of {pgs} placement groups {pgs_degraded} lack a copy and {pgs_unavailable} are unavailable");
+            format!("of {pgs} placement groups {pgs_degraded} are degraded and {pgs_unavailable} are unavailable");
         (Verdict::Wait, format!("{counts}; see `pflex pg list --unhealthy`"))
     } else if single.is_empty() {
-        (Verdict::Ok, format!("all {pgs} placement groups are whole"))
+        (Verdict::Ok, format!("all {pgs} placement groups are active"))
     } else {
         (Verdict::Note, format!("IO waits during each restart in pools with one copy: {}", names(&single)))
     }

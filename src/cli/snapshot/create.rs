@@ -1,4 +1,4 @@
-//! `pflex snapshot create`.
+//! `pflex snapshot create`: takes one snapshot, or several atomically as a snapshot group.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use crate::{
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
-    /// Several make a group: all are taken at one point in time, or none is.
+    /// The snapshots to take. Several form a snapshot group, which is taken atomically at one instant.
     #[arg(required = true, value_name = "VOLUME@NAME", value_parser = parse_target, add = Of::Volumes.candidates())]
     snapshots: Vec<SnapshotTarget>,
-    /// They can be mapped read-write.
+    /// Allow mapping the snapshots read-write.
     #[arg(long, visible_alias = "rw", conflicts_with = "protect")]
     writable: bool,
-    /// Nobody can delete them for this time, like 12h or 30d.
+    /// Protect the snapshots from deletion for this long, like 12h or 30d.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     protect: Option<Duration>,
-    /// Succeed if all of them exist already, as one group with these properties.
+    /// Succeed if all the snapshots already exist, as one group with these properties.
     #[arg(long)]
     if_not_exists: bool,
 }
@@ -46,7 +46,7 @@ pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<()
     print(tool, &session, &snapshots).await
 }
 
-/// The snapshots, if they are what this command would have made.
+/// Returns the existing snapshots if they match what this command would have created.
 async fn existing(session: &Session, names: &[String], args: &Args) -> Option<Vec<Volume>> {
     let mut found = Vec::new();
     for name in names {
@@ -60,9 +60,9 @@ async fn existing(session: &Session, names: &[String], args: &Args) -> Option<Ve
     found.iter().all(fits).then_some(found)
 }
 
-/// The last `@` counts: the volume may be a writable snapshot.
+/// Splits at the last `@`, because the volume may itself be a writable snapshot.
 fn parse_target(text: &str) -> Result<SnapshotTarget, &'static str> {
     let parts = text.rsplit_once('@').filter(|(volume, name)| !volume.is_empty() && !name.is_empty());
-    let (volume, name) = parts.ok_or("a snapshot is called VOLUME@NAME, like db@monday")?;
+    let (volume, name) = parts.ok_or("expected VOLUME@NAME, like db@monday")?;
     Ok(SnapshotTarget { volume: volume.to_owned(), name: name.to_owned() })
 }

@@ -1,6 +1,6 @@
-//! `pflex snapshot`: volumes as they were at one point in time.
+//! `pflex snapshot`: manages point-in-time snapshots of volumes.
 //!
-//! A snapshot is a volume called `VOLUME@NAME`, so `pflex volume` maps, renames and clones it.
+//! A snapshot is a volume named `VOLUME@NAME`, so `pflex volume` maps, renames and clones it.
 
 mod create;
 mod undelete;
@@ -29,7 +29,7 @@ use crate::{
     units::parse_duration,
 };
 
-/// Longer than the MDM tries a cut, so that the command hears why it failed.
+/// Longer than the MDM's timeout for a snapshot barrier, so that the command receives the reason for a failure.
 const CUT_TIMEOUT: Duration = Duration::from_secs(50);
 const FRESH: Freshness = Freshness::Linearizable;
 
@@ -48,19 +48,19 @@ pub(super) enum Verb {
     #[command(after_help = "Examples:\n  pflex snapshot create db@monday\n  \
                             pflex snapshot create db@nightly wal@nightly --protect 30d")]
     Create(create::Args),
-    /// List snapshots, the oldest first.
+    /// List snapshots, oldest first.
     #[command(after_help = "Example:\n  pflex snapshot list db")]
     List {
-        /// Only those of this volume.
+        /// Only snapshots of this volume.
         #[arg(add = Of::Volumes.candidates())]
         volume: Option<String>,
-        /// Only those that were taken together as this group.
+        /// Only snapshots of this snapshot group.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         group: Option<u64>,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a snapshot.
     #[command(after_help = "Example:\n  pflex snapshot show db@monday")]
     Show {
         #[arg(add = Of::Snapshots.candidates())]
@@ -68,36 +68,36 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Delete snapshots: all that are named, or none. Their space returns in the background.
+    /// Delete snapshots atomically. Their space is reclaimed in the background.
     #[command(
         after_help = "Examples:\n  pflex snapshot delete db@monday --yes\n  pflex snapshot delete --group 7 --yes"
     )]
     Delete {
         #[arg(required_unless_present = "group", add = Of::Snapshots.candidates())]
         snapshots: Vec<String>,
-        /// All that were taken together as this group.
+        /// Delete all snapshots of this snapshot group.
         #[arg(long, conflicts_with = "snapshots", value_parser = clap::value_parser!(u64).range(1..))]
         group: Option<u64>,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Give a volume the content and size of its snapshot. What it had is kept as a safety snapshot. A deleted volume
-    /// returns under its name.
+    /// Roll a volume back to a snapshot's content and size, keeping its current content as a safety snapshot. A deleted
+    /// volume is recreated under its name.
     #[command(after_help = "Example:\n  pflex snapshot restore db@monday --yes")]
     Restore(RestoreArgs),
     /// List the extents in which two snapshots differ.
     #[command(after_help = "Example:\n  pflex snapshot diff db@monday db@tuesday")]
     Diff(diff::Args),
-    /// Keep a snapshot from being deleted for a time. Nobody can shorten that.
+    /// Protect a snapshot from deletion for a period, which cannot be shortened afterwards.
     #[command(after_help = "Example:\n  pflex snapshot protect db@monday --for 30d")]
     Protect {
         #[arg(add = Of::Snapshots.candidates())]
         snapshot: String,
-        /// From now on, like 12h or 30d.
+        /// The period, starting now, like 12h or 30d.
         #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
         time: Duration,
     },
-    /// Let a snapshot be written. It cannot be made read-only again; `volume clone` leaves it as it is.
+    /// Make a snapshot writable. This cannot be undone; use `volume clone` to leave the snapshot unchanged.
     #[command(after_help = "Example:\n  pflex snapshot make-writable db@test")]
     MakeWritable {
         #[arg(add = Of::Snapshots.candidates())]
@@ -115,7 +115,7 @@ pub(super) struct RestoreArgs {
     /// The name of the safety snapshot [default: before-restore.N].
     #[arg(long, value_name = "NAME")]
     safety_name: Option<String>,
-    /// Also if the volume is mapped read-write. No file system on it may be mounted.
+    /// Restore even if the volume is mapped read-write. No file system on it may be mounted.
     #[arg(long)]
     while_mapped: bool,
     #[command(flatten)]
@@ -167,12 +167,12 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
     }
 }
 
-/// The session for a request that the storage servers take part in.
+/// A session whose default timeout is long enough for a snapshot barrier.
 pub(super) fn patient(tool: &Tool, session: &Session) -> Session {
     session.within(tool.options.timeout.unwrap_or(CUT_TIMEOUT))
 }
 
-/// The snapshots of a volume, or of all if its name is empty.
+/// The snapshots of `volume`, or of all volumes if it is empty.
 pub(super) async fn list(
     session: &Session,
     fresh: Freshness,
@@ -182,7 +182,7 @@ pub(super) async fn list(
     Ok(pages(session, fresh, volume, group).await?.snapshots)
 }
 
-/// All pages of the list as one.
+/// Fetches all pages of the snapshot list and merges them.
 async fn pages(
     session: &Session,
     fresh: Freshness,
@@ -207,7 +207,7 @@ pub(super) async fn find(session: &Session, fresh: Freshness, name: &str) -> Res
     let found = match ask!(session, &format!("find snapshot {name}"), fresh, AdminClient.list_volumes(one(fresh, name)))
     {
         Err(failure) if failure.exit() != Exit::NotFound => return Err(failure),
-        // No name asks for all.
+        // An empty name lists all volumes, which is not a match.
         Ok(reply) if !name.is_empty() => reply.volumes,
         Ok(_) | Err(_) => Vec::new(),
     };
@@ -231,7 +231,7 @@ async fn delete(
         names = list(session, FRESH, "", group).await?.into_iter().map(|snapshot| snapshot.name).collect();
     }
     let Some(first) = names.first() else {
-        return Err(Failure::new(Exit::NotFound, "no snapshot is of this group")
+        return Err(Failure::new(Exit::NotFound, "the snapshot group has no snapshots")
             .remedy("`pflex snapshot list` shows the groups"));
     };
     let object = format!("snapshot{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "));
@@ -251,7 +251,7 @@ async fn restore(args: RestoreArgs, tool: &Tool, session: &Session) -> Result<()
         return undelete::run(tool, session, found, confirm).await;
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
-    let action = format!("replace the content of volume {target} by that of {snapshot}");
+    let action = format!("replace the content of volume {target} with that of {snapshot}");
     let what = format!("restore snapshot {snapshot}");
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
@@ -271,7 +271,7 @@ fn print_restored(tool: &Tool, volume: &Volume, from: Volume, safety_snapshot: O
     tool.print(&Document::One(record))
 }
 
-/// One snapshot as an object, several as a list.
+/// Prints one snapshot as an object, several as a list.
 async fn print(tool: &Tool, session: &Session, snapshots: &[Volume]) -> Result<(), Failure> {
     let mut records = records(session, FRESH, snapshots).await;
     tool.print(&if records.len() == 1 {
@@ -303,7 +303,7 @@ fn record(snapshot: &Volume, clients: &Names) -> Record {
         .column("mapped_to", "MAPPED TO", mapped_to)
 }
 
-/// A snapshot that the API gave a plain name has its volume's id only.
+/// The name of a snapshot's volume, or `id:N` if the snapshot was created through the API with a plain name.
 fn volume_of(snapshot: &Volume) -> String {
     snapshot
         .name

@@ -1,4 +1,4 @@
-//! `pflex snapshot restore` for a snapshot whose volume was deleted: the volume returns under its name.
+//! `pflex snapshot restore` for a snapshot whose volume was deleted: recreates the volume under its name.
 
 use pflex_proto::pb::{UndeleteVolumeRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient};
 

@@ -1,4 +1,4 @@
-//! Reaching the data of a volume through a storage client.
+//! Chooses a storage client and connects to a volume through its NBD server.
 
 use std::{
     io,
@@ -25,21 +25,21 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// Between two attempts, while the client has not heard of a change yet.
+/// Delay between connection attempts while the client has not yet learned of a new mapping or size.
 const PAUSE: Duration = Duration::from_millis(100);
-/// By default a client serves NBD on its own loopback only.
+/// The usual cause of a failed connection: by default a client serves NBD only on loopback.
 const ELSEWHERE: &str = "run this on the host of that client, or choose with --sdc and --nbd";
 
 #[derive(clap::Args, Debug)]
-#[command(next_help_heading = "The storage client that the data goes through")]
+#[command(next_help_heading = "Storage client used for the transfer")]
 pub(super) struct ClientArgs {
-    /// Its name [default: the one on this host, or the only one].
+    /// The client's name [default: the client on this host, or the only client].
     #[arg(long, value_name = "NAME", add = Of::Clients.candidates())]
     sdc: Option<String>,
-    /// Its NBD port as HOST:PORT, or the path of its unix socket [default: as it has registered].
+    /// Its NBD address as HOST:PORT, or the path of its Unix socket [default: its registered address].
     #[arg(long, value_name = "ADDRESS")]
     nbd: Option<String>,
-    /// Speak TLS with it: a directory with ca-cert.pem and, if it asks for them, client-cert.pem and client-key.pem.
+    /// Connect with TLS, using ca-cert.pem and, if required, client-cert.pem and client-key.pem from this directory.
     #[arg(long, value_name = "DIR")]
     tls_certificates: Option<PathBuf>,
 }
@@ -52,7 +52,7 @@ pub(super) struct Client<'a> {
 }
 
 impl<'a> Client<'a> {
-    /// Never guesses among other hosts: whoever has the mapping can read the data.
+    /// Never picks one of several clients on other hosts, because the mapping exposes the data to that host.
     pub(super) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
         let named = one(FRESH, args.sdc.as_deref().unwrap_or_default());
         let mut rows = ask!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
@@ -66,7 +66,7 @@ impl<'a> Client<'a> {
             rows.retain(|row| row.status == "ACTIVE" && is_here(row));
         }
         let sdc = rows.into_iter().find_map(|row| row.sdc).ok_or_else(|| {
-            Failure::new(Exit::Usage, "the data goes through a storage client with NBD, and none runs on this host")
+            Failure::new(Exit::Usage, "the transfer needs a storage client with NBD, and none runs on this host")
                 .remedy("name one with --sdc")
         })?;
         let address = args.nbd.unwrap_or_else(|| sdc.addresses.clone().unwrap_or_default().nbd);
@@ -77,7 +77,7 @@ impl<'a> Client<'a> {
         Ok(Self { session, sdc, address, tls: args.tls_certificates.map(load).transpose()? })
     }
 
-    /// Runs `work` on a snapshot, which is mapped for that time if it is not anyway.
+    /// Runs `work` on a snapshot, mapping it temporarily if it is not already mapped.
     pub(super) async fn reading<T>(
         &self,
         snapshot: &Volume,
@@ -99,7 +99,7 @@ impl<'a> Client<'a> {
         mapping::while_mapped(self.session, (volume, &self.sdc), access, Box::pin(work)).await
     }
 
-    /// Waits until the client serves this very volume with its present size.
+    /// Connects, retrying until the client serves this volume id at its current size.
     pub(super) async fn open(&self, volume: &Volume, since: Option<&Volume>) -> Result<Disk, Failure> {
         let (started, limit) = (Instant::now(), self.session.timeout());
         loop {
@@ -118,7 +118,7 @@ impl<'a> Client<'a> {
     }
 
     pub(super) fn failure(&self, error: io::Error) -> Failure {
-        Failure::new(Exit::Failed, format!("sdc {} at {}: {error}", self.sdc.name, self.address)).cause(error)
+        Failure::new(Exit::Failed, format!("client {} at {}: {error}", self.sdc.name, self.address)).cause(error)
     }
 
     async fn connect(&self, volume: &Volume, since: Option<&Volume>) -> io::Result<Disk> {
@@ -140,7 +140,7 @@ impl<'a> Client<'a> {
     }
 }
 
-/// The files have the names that qemu and libnbd use.
+/// Loads TLS certificates from `dir`, with the file names that QEMU and libnbd use.
 fn connector(dir: &Path) -> Result<TlsConnector, Box<dyn std::error::Error>> {
     let versions = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder =

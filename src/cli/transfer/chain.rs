@@ -1,4 +1,4 @@
-//! The files of an import: each is a difference to the one before, and there may be any number of them.
+//! The input files of an import: a chain of exports, each incremental to the previous one.
 
 use std::{
     collections::BTreeSet,
@@ -12,24 +12,24 @@ use tokio::io::{AsyncRead, BufReader};
 use super::stream::{Foreign, Header, MAX_RECORD, Reader};
 use crate::error::{Exit, Failure};
 
-/// Snapshots kept of a chain that has more than a volume can have. The rest of the limit is left for new snapshots.
+/// Snapshots kept from a chain that exceeds the per-volume limit. The rest of the limit stays free for new snapshots.
 const KEPT_OF_LONG_CHAIN: usize = 100;
 
 type Input = Reader<BufReader<Box<dyn AsyncRead + Unpin>>>;
 
-/// One export, whose header was read.
+/// One export file whose header has been read.
 pub(super) struct Link {
-    /// Names it in errors.
+    /// Describes the file in error messages.
     pub(super) what: String,
     pub(super) header: Header,
     /// Whether the new volume gets this export's snapshot.
     pub(super) is_kept: bool,
     path: PathBuf,
-    /// Only of a pipe. A file is opened again in its turn, so a long chain needs no more descriptors than a short one.
+    /// Kept open only for a pipe. A regular file is reopened when needed, so a long chain needs no extra descriptors.
     input: Option<Input>,
 }
 
-/// Reads all headers, and checks that they form a chain. `name` is the volume to make, for messages.
+/// Reads all headers and checks that they form a chain. `name` is the new volume's name, for messages.
 pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<Link>, Failure> {
     let mut chain: Vec<Link> = Vec::new();
     for path in files {
@@ -39,8 +39,8 @@ pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<Link>, F
         if let Some(before) = chain.last().map(|link| &link.header.snapshot)
             && header.since.as_ref().is_none_or(|base| base.id != before.id)
         {
-            let why = format!("{what}: it is no difference to {}, which comes before it", before.name);
-            return Err(Failure::new(Exit::Conflict, why).remedy("name all files of the chain, the oldest first"));
+            let why = format!("{what}: it is not an incremental export based on {}, which precedes it", before.name);
+            return Err(Failure::new(Exit::Conflict, why).remedy("list all files of the chain, oldest first"));
         }
         let input = (is_stdin || !path.is_file()).then_some(input);
         chain.push(Link { what, header, is_kept: false, path, input });
@@ -57,7 +57,7 @@ pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<Link>, F
 }
 
 impl Link {
-    /// The part after the `@`.
+    /// The snapshot's name without its `VOLUME@` prefix.
     pub(super) fn snapshot_name(&self) -> &str {
         self.header.snapshot.name.rsplit('@').next().unwrap_or_default()
     }
@@ -75,8 +75,8 @@ impl Link {
     }
 }
 
-/// The positions whose snapshots are taken, and how many names are dropped for the limit. Backups that rotate their names have
-/// the same one several times in a chain; the newest counts.
+/// Returns the positions whose snapshots are kept, and how many names the limit drops. If a name repeats, as with
+/// rotating backups, the newest wins.
 fn kept(names: &[&str]) -> (Vec<usize>, usize) {
     let mut seen = BTreeSet::new();
     let mut newest_first: Vec<usize> = (0..names.len()).rev().filter(|index| seen.insert(names[*index])).collect();
@@ -95,7 +95,7 @@ async fn open(path: &Path) -> io::Result<(Input, Header)> {
     Reader::begin(BufReader::with_capacity(MAX_RECORD as usize, input)).await
 }
 
-/// For a file of another format, says which tool takes it.
+/// Converts a read error. For a file in another format, suggests the tool that can convert it.
 fn unreadable(what: &str, name: &str, error: io::Error) -> Failure {
     let Some(foreign @ Foreign(magic)) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
         return Failure::io(what, error);
@@ -106,8 +106,8 @@ fn unreadable(what: &str, name: &str, error: io::Error) -> Failure {
              client's host `qemu-img convert -n -f {format} -O raw FILE nbd://127.0.0.1:8005/{name}`"
         )
     };
-    let decompress = |tool: &str| {
-        format!("it is compressed, so use `{tool} -dc FILE | pflex volume import {name}` if it is an export")
+    let decompress = |program: &str| {
+        format!("it is compressed, so use `{program} -dc FILE | pflex volume import {name}` if it is an export")
     };
     let remedy = match magic {
         [b'Q', b'F', b'I', 0xfb, ..] => format!("it is a qcow2 image, so {}", convert("qcow2")),

@@ -1,4 +1,4 @@
-//! `pflex snapshot diff`: where two snapshots differ.
+//! `pflex snapshot diff`: lists the extents in which two snapshots differ.
 
 use std::{io, ops::Range};
 

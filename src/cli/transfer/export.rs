@@ -1,4 +1,4 @@
-//! `pflex volume export`: a snapshot, or what changed since another one, as a stream.
+//! `pflex volume export`: writes a snapshot, or its changes since another snapshot, as a stream.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -28,10 +28,10 @@ use crate::{
 pub(in crate::cli) struct Args {
     #[arg(add = Of::Snapshots.candidates())]
     snapshot: String,
-    /// A new file, which appears when it is complete; `-` is the standard output.
+    /// The file to create; it appears only when complete. `-` is standard output.
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Only what differs from this snapshot.
+    /// Export only the changes since this snapshot.
     #[arg(long, value_name = "SNAPSHOT", add = Of::Snapshots.candidates())]
     since: Option<String>,
     #[command(flatten)]
@@ -42,7 +42,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
     let to_stdout = args.file == Path::new("-");
     if to_stdout && io::stdout().is_terminal() {
         return Err(
-            Failure::new(Exit::Usage, "an export is not written to a terminal").remedy("name a file, or use a pipe")
+            Failure::new(Exit::Usage, "refusing to write an export to a terminal").remedy("name a file, or use a pipe")
         );
     }
     if !to_stdout && args.file.exists() {
@@ -68,12 +68,12 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
     Ok(())
 }
 
-/// Ids are never used again in a cluster, and the time tells clusters apart.
+/// Identifies a snapshot globally: a cluster never reuses ids, and the creation time distinguishes clusters.
 pub(super) fn origin(snapshot: &Volume) -> Origin {
     Origin { name: snapshot.name.clone(), id: format!("{}-{}", snapshot.id, snapshot.created_at_ms) }
 }
 
-/// The file is its owner's alone, and on disk when this returns.
+/// Writes the export to a new owner-only file, which is durable when this returns.
 async fn copy_to_file(client: &Client<'_>, disk: &mut Disk, header: &Header, path: &Path) -> Result<u64, Failure> {
     let failed = |error| Failure::io(format!("write {}", path.display()), error);
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -87,7 +87,8 @@ async fn copy_to_file(client: &Client<'_>, disk: &mut Disk, header: &Header, pat
     Ok(bytes)
 }
 
-/// Returns the bytes of data. Zeros are written only into a difference: a new volume has them anyway.
+/// Writes the stream and returns the number of data bytes. Only an incremental export records zeros, because a new
+/// volume already reads as zeros.
 async fn copy(
     client: &Client<'_>,
     disk: &mut Disk,

@@ -1,8 +1,8 @@
-//! `pflex volume import`: a new volume from exported streams.
+//! `pflex volume import`: creates a volume from exported streams.
 //!
-//! The data goes into a volume with a temporary name, which is renamed when every stream has proved to be right. After a failure
-//! that volume is deleted; after a crash, by the next import under the same name (`unfinished`). A stream ends in a snapshot that
-//! is labelled with the one it was exported from, and by that label a later difference finds its base.
+//! The data goes into a temporary volume, which is renamed once every stream has been verified. That volume is deleted
+//! after a failure, or after a crash by the next import of the same name. Each stream ends in a snapshot labelled with
+//! its origin, by which a later incremental import finds its base.
 
 use std::{
     path::{Path, PathBuf},
@@ -34,23 +34,23 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// On a snapshot: the [`Origin::id`] of its stream.
+/// The snapshot label that holds the [`Origin::id`] of the imported stream.
 const ORIGIN_LABEL: &str = "import.origin";
-/// While the servers flatten the volume.
+/// For waiting until the servers have flattened the volume.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
-    /// The new volume.
+    /// The name of the new volume.
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Exports, each a difference to the one before; `-` is the standard input.
+    /// The export files, each incremental to the previous one; `-` is standard input.
     #[arg(default_value = "-")]
     files: Vec<PathBuf>,
-    /// Where its space comes from [default: default]. A volume that begins with a difference is in the pool of its base.
+    /// The pool [default: default]. If the first file is incremental, the volume is created in the pool of its base.
     #[arg(long, add = Of::Pools.candidates())]
     pool: Option<String>,
-    /// Encrypt it, as `volume create` does. A volume that begins with a difference has the key of its base.
+    /// Encrypt the volume, as `volume create` does. If the first file is incremental, the base's key is used.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     #[command(flatten)]
@@ -71,7 +71,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         is_whole = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
         let renamed = change!(session, &format!("import volume {name}"), AdminClient.rename_volume(request));
-        // Whole data is worth keeping under any name, so the next import must not delete it.
+        // The data is complete, so even if the rename failed, the next import must not delete this volume.
         let unlabelled = label(session, &volume, TARGET_LABEL, "").await;
         if let Err(failure) = unlabelled {
             eprintln!("warning: {failure}");
@@ -94,22 +94,22 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
     }
 }
 
-/// The MDM would refuse a wrong name only after all data was copied.
+/// Validates the name up front; the MDM would reject it only after all data was copied.
 fn parse_name(text: &str) -> Result<String, &'static str> {
     is_legal_name(text).then(|| text.to_owned()).ok_or("a name has 1 to 63 letters, digits, `.`, `_` or `-`")
 }
 
-/// An empty volume, or a clone of the base.
+/// Creates the temporary volume: empty, or a clone of the base snapshot for an incremental export.
 async fn create(
     session: &Session,
     header: &Header,
     pool: Option<String>,
     key_file: Option<&Path>,
 ) -> Result<Volume, Failure> {
-    let (name, what) = (format!("{PREFIX}{:08x}", rand::random::<u32>()), "make the volume to import into");
+    let (name, what) = (format!("{PREFIX}{:08x}", rand::random::<u32>()), "create the temporary volume for the import");
     if let Some(base) = &header.since {
         if pool.is_some() || key_file.is_some() {
-            return Err(Failure::new(Exit::Usage, "a difference has the pool and key of its base")
+            return Err(Failure::new(Exit::Usage, "an incremental import uses the pool and key of its base")
                 .remedy("leave out --pool and --key-file"));
         }
         let source = by_id(find_base(session, base).await?.id);
@@ -129,7 +129,7 @@ async fn create(
     change!(session, what, AdminClient.create_volume(request))
 }
 
-/// The newest import of a snapshot, or that snapshot itself. One that was made writable may have changed.
+/// Finds the base snapshot or its newest import. A snapshot that was made writable may have changed and is skipped.
 async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> {
     let imported = labelled(session, ORIGIN_LABEL, &base.id).await?;
     let fits =
@@ -139,7 +139,7 @@ async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> 
     candidates.max_by_key(|snapshot| !snapshot.name.starts_with(PREFIX)).ok_or_else(|| {
         Failure::new(
             Exit::Conflict,
-            format!("the export is a difference to {}, which this cluster does not have", base.name),
+            format!("the export is incremental to {}, which this cluster does not have", base.name),
         )
         .remedy("import that first, or name its file before this one")
     })
@@ -160,7 +160,7 @@ async fn resize(session: &Session, volume: &mut Volume, size_bytes: u64) -> Resu
     Ok(())
 }
 
-/// Writes the whole chain. The volume stays open between its links, which shows other imports that this one runs.
+/// Writes the whole chain. The volume stays open between files, so that other imports see this one is running.
 async fn fill(session: &Session, client: &Client<'_>, mut volume: Volume, chain: Vec<Link>) -> Result<(), Failure> {
     let mut disk = client.open(&volume, None).await?;
     for mut link in chain {
@@ -191,7 +191,8 @@ async fn write(client: &Client<'_>, disk: &mut Disk, link: &mut Link) -> Result<
     disk.flush().await.map_err(unwritten)
 }
 
-/// A volume that began as a clone lies on the layers of all earlier imports. When those reach their limit, it is flattened.
+/// Takes the file's snapshot. A clone inherits the layers of all earlier imports, so it is flattened when they reach
+/// the limit.
 async fn take_snapshot(session: &Session, volume: &Volume, link: &Link) -> Result<Volume, Failure> {
     let targets = vec![pb::SnapshotTarget { volume: by_id(volume.id), name: link.snapshot_name().to_owned() }];
     let request = pb::CreateSnapshotsRequest { targets, ..Default::default() };
@@ -207,7 +208,7 @@ async fn take_snapshot(session: &Session, volume: &Volume, link: &Link) -> Resul
     Ok(taken.snapshots.into_iter().next().unwrap_or_default())
 }
 
-/// Returns when the servers have finished or given up.
+/// Flattens the volume, and waits until the servers have finished or aborted.
 async fn flatten(session: &Session, volume: &Volume) -> Result<(), Failure> {
     let (what, volume) = ("flatten the imported volume", by_id(volume.id));
     let request = pb::MoveVolumeRequest { volume: volume.clone(), ..Default::default() };

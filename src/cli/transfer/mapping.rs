@@ -1,7 +1,7 @@
-//! The mapping that a transfer needs while it runs.
+//! The temporary mapping that a transfer needs while it runs.
 //!
-//! The MDM leader keeps it as long as it is renewed, so it ends even after `kill -9`. Several commands can share it. MDMs of
-//! release 0.3.0 have no such mappings; with them an ordinary one is made and removed.
+//! The MDM leader keeps the mapping only while it is renewed, so it ends even after `kill -9`. Several commands can
+//! share it. MDMs of release 0.3.0 lack temporary mappings, so an ordinary one is created and removed instead.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// Far below the leader's timeout, which is at least 10 s.
+/// Well below the leader's expiry of a temporary mapping, which is at least 10 s.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// For one renewal. One that fails is followed by the next.
+/// Timeout for one renewal; a failed renewal is retried.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs `work` while `volume` is mapped to `sdc`. A mapping that was there before stays.
+/// Runs `work` while `volume` is mapped to `sdc`. An existing mapping is left in place.
 pub(super) async fn while_mapped<T>(
     session: &Session,
     (volume, sdc): (&Volume, &Sdc),
@@ -71,7 +71,7 @@ pub(super) async fn while_mapped<T>(
     outcome
 }
 
-/// Succeeds as well if the mapping has ended meanwhile.
+/// Unmaps the volume; succeeds if the mapping no longer exists.
 pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Result<(), Failure> {
     let request = UnmapVolumeRequest { request: None, volume: by_id(volume.id), sdc: by_id(sdc) };
     match change!(session, &format!("unmap {}", volume.name), AdminClient.unmap_volume(request)) {

@@ -1,8 +1,7 @@
-//! Commands that move the data of volumes: `snapshot diff`, `volume export` and `volume import`.
+//! Commands that transfer volume data: `snapshot diff`, `volume export` and `volume import`.
 //!
-//! The command line has no data path of its own. It maps the volume to a storage client (`access`) for the time being (`mapping`)
-//! and speaks NBD with that (`nbd`), so tokens, limits and encryption apply as to any application. `stream` is the format of the
-//! files.
+//! The CLI has no data path of its own. It maps the volume temporarily to a storage client and uses that client's NBD
+//! server, so tokens, limits and encryption apply as for any application.
 
 mod access;
 mod chain;
@@ -30,7 +29,7 @@ use crate::{
 
 const FRESH: Freshness = Freshness::Linearizable;
 
-/// A snapshot that cannot change while it is read.
+/// Finds a snapshot and checks that it is read-only, so that it cannot change while it is read.
 async fn read_only_snapshot(session: &Session, name: &str) -> Result<Volume, Failure> {
     let snapshot = snapshot::find(session, FRESH, name).await?;
     if snapshot.frozen {
@@ -40,7 +39,7 @@ async fn read_only_snapshot(session: &Session, name: &str) -> Result<Volume, Fai
         .remedy("take a snapshot of it and use that"))
 }
 
-/// The snapshot that `newer` is compared with: by its whole name, or by the part after the `@` if it is of the same volume.
+/// Finds the snapshot to compare `newer` with. A name without `@` refers to a snapshot of the same volume.
 async fn base_of(session: &Session, newer: &Volume, name: &str) -> Result<Volume, Failure> {
     let volume = newer.name.rsplit_once('@').filter(|_| !name.contains(['@', ':']));
     let name = volume.map_or_else(|| name.to_owned(), |(volume, _)| format!("{volume}@{name}"));
@@ -52,7 +51,7 @@ async fn base_of(session: &Session, newer: &Volume, name: &str) -> Result<Volume
         .remedy("compare snapshots of one volume, or of a volume and its clones"))
 }
 
-/// A percentage on a terminal, once a second. The next line overwrites it.
+/// Prints a percentage to a terminal once per second, overwriting the previous one.
 struct Progress {
     size: u64,
     shown: Instant,

@@ -1,6 +1,7 @@
-//! The little of an NBD client that export and import need: STARTTLS, one metadata context, and batches of reads or writes.
+//! A minimal NBD client for export and import: STARTTLS, one metadata context, and batched reads or writes.
 //!
-//! A batch is sent whole before its replies are read. That cannot deadlock, because either its requests or its replies are small.
+//! A whole batch is sent before its replies are read. That cannot deadlock, because either its requests or its replies
+//! are small.
 
 use std::{io, ops::Range, time::Duration};
 
@@ -10,11 +11,11 @@ use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
 use super::stream::Record;
 
-/// Requests that are under way together.
+/// Maximum number of requests in flight.
 pub(super) const BATCH: usize = 32;
-/// What one question about extents covers.
+/// The range covered by one block status request.
 const STATUS_BYTES: u64 = 1 << 30;
-/// For one batch: longer than a storage client tries an IO.
+/// Timeout for one batch; longer than a storage client retries an IO.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin {}
@@ -24,12 +25,13 @@ pub(super) struct Disk {
     socket: BufStream<Box<dyn Socket>>,
     pub(super) size: u64,
     pub(super) description: String,
-    /// Extents are those that differ from another snapshot, not those that hold data.
+    /// Whether `extents` returns ranges that differ from another snapshot instead of ranges that hold data.
     compares: bool,
 }
 
 impl Disk {
-    /// Fails with `NotFound` if the export is refused, which may be because the server has not heard of the mapping yet.
+    /// Negotiates an export. Fails with `NotFound` if it is refused, possibly because the mapping has not reached the
+    /// server yet.
     pub(super) async fn open(
         socket: Box<dyn Socket>,
         tls: Option<(TlsConnector, ServerName<'static>)>,
@@ -65,11 +67,11 @@ impl Disk {
         Ok(disk)
     }
 
-    /// The ranges from `*offset` on that hold data, or differ; moves `offset` as far as the answer goes.
+    /// Returns the data or changed ranges from `*offset` on, and advances `offset` past the part that the reply covers.
     pub(super) async fn extents(&mut self, offset: &mut u64) -> io::Result<Vec<Range<u64>>> {
         let asked = *offset..self.size.min(*offset + STATUS_BYTES);
         let reply = self.exchange(&[(command::BLOCK_STATUS, asked, &[])]).await?.remove(0);
-        // After the id of the context.
+        // Skip the context id.
         let mut descriptors = reply.get(4..).filter(|rest| !rest.is_empty()).ok_or_else(malformed)?;
         let mut found = Vec::new();
         while !descriptors.is_empty() {
@@ -138,7 +140,7 @@ impl Disk {
         match (magic, flags, kind) {
             (wire::SIMPLE_REPLY_MAGIC, 0, 0) => Ok((cookie, Vec::new())),
             (wire::STRUCTURED_REPLY_MAGIC, _, chunk::ERROR) => {
-                // After the error number and the length of the message.
+                // Skip the error code and the message length.
                 Err(io::Error::other(String::from_utf8_lossy(self.payload().await?.get(6..).unwrap_or_default())))
             }
             (
@@ -172,7 +174,7 @@ impl Disk {
         Err(malformed())
     }
 
-    /// A length, and so many bytes.
+    /// Reads a length-prefixed payload.
     async fn payload(&mut self) -> io::Result<Vec<u8>> {
         let length = self.socket.read_u32().await?;
         if length > wire::MAXIMUM_PAYLOAD {
@@ -188,5 +190,5 @@ fn counted(bytes: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 fn malformed() -> io::Error {
-    io::Error::other("its answer is not that of a pflex storage client")
+    io::Error::other("unexpected NBD reply; the peer is not a pflex storage client")
 }

@@ -29,14 +29,14 @@ const END: u32 = 4;
 /// Bounds the memory of a reader.
 pub(super) const MAX_RECORD: u64 = 1 << 20;
 
-/// What a stream is of.
+/// Describes the snapshot that a stream contains.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) snapshot: Origin,
-    /// The stream has only what differs from this snapshot.
+    /// The base snapshot, if the stream is incremental.
     pub(super) since: Option<Origin>,
     pub(super) size_bytes: u64,
-    /// The volume was; the stream is not.
+    /// Whether the source volume is encrypted. The stream itself never is.
     pub(super) encrypted: bool,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Header {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Origin {
     pub(super) name: String,
-    /// Tells it from any other of the same name.
+    /// Distinguishes the snapshot from others with the same name.
     pub(super) id: String,
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Foreign(pub(super) [u8; 8]);
 pub(super) struct Record {
     pub(super) offset: u64,
     pub(super) length: u64,
-    /// None: zeros.
+    /// `None` for a range of zeros.
     pub(super) data: Option<Vec<u8>>,
 }
 
@@ -142,7 +142,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok((reader, header))
     }
 
-    /// None once the whole stream has proved to be right.
+    /// Returns the next record, or `None` once the end frame has verified the whole stream.
     pub(super) async fn next(&mut self) -> io::Result<Option<Record>> {
         let before = self.digest.clone();
         let (kind, record) = self.frame().await?;
@@ -153,9 +153,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 Ok(Some(record))
             }
             END if record.data.as_deref() != Some(before.finish().as_ref()) => Err(self.damaged("the digest is wrong")),
-            END if self.input.read(&mut [0]).await? != 0 => Err(self.damaged("something follows its end")),
+            END if self.input.read(&mut [0]).await? != 0 => {
+                Err(self.damaged("there is data after the end of the export"))
+            }
             END => Ok(None),
-            _ => Err(self.damaged("a record is out of place")),
+            _ => Err(self.damaged("a record is out of order or out of range")),
         }
     }
 
@@ -180,7 +182,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     async fn fill(&mut self, bytes: &mut [u8]) -> io::Result<()> {
         match self.input.read_exact(bytes).await {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(self.damaged("it is cut off")),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Err(self.damaged("the export is truncated"));
+            }
             read => self.position += read? as u64,
         }
         self.digest.update(bytes);

@@ -1,7 +1,8 @@
-//! The temporary volumes of imports: which belong to an import that still runs, and the removal of the others.
+//! Tells the temporary volumes of running imports from abandoned ones, and deletes the latter.
 //!
-//! An import labels its volume after mapping it, and removes the label before unmapping it. So a labelled volume without a mapping
-//! is abandoned. One with a mapping is in use as long as the mapping is renewed or the volume is open in its client.
+//! An import labels its volume after mapping it, and removes the label before unmapping it. So a labelled volume
+//! without a mapping is abandoned. One with a mapping is in use as long as the mapping is renewed or the volume is open
+//! in its client.
 
 use std::time::{Duration, Instant};
 
@@ -24,17 +25,17 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// On a temporary volume: the name that it is to get.
+/// The label that holds a temporary volume's final name.
 pub(super) const TARGET_LABEL: &str = "import.as";
-/// The names of temporary volumes begin with this.
+/// The name prefix of temporary volumes.
 pub(super) const PREFIX: &str = "importing-";
-/// A running import renews its mapping every second, and has its volume open nearly all the time.
+/// Long enough to observe a running import, which renews its mapping every second and keeps its volume open.
 const QUIET: Duration = Duration::from_secs(5);
-/// Longer than a mapping lasts without renewal, by default.
+/// Longer than the default lifetime of a mapping that is not renewed.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Refuses a name that is taken or that another import is about to take, and deletes what killed imports of it have left.
+/// Deletes the leftovers of killed imports of `name`. Fails if the name is taken or another import of it is running.
 pub(super) async fn clear(session: &Session, name: &str) -> Result<(), Failure> {
     for volume in imports_of(session, name).await? {
         if is_in_use(session, &volume).await? {
@@ -49,7 +50,7 @@ pub(super) async fn clear(session: &Session, name: &str) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Of two imports that start at the same moment, the one with the older volume goes on.
+/// Resolves a race between two imports of one name: the one with the older volume continues.
 pub(super) async fn yield_to_earlier(session: &Session, name: &str, own: &Volume) -> Result<(), Failure> {
     let earlier = imports_of(session, name).await?.into_iter().find(|it| it.id < own.id && !it.mappings.is_empty());
     earlier.map_or(Ok(()), |volume| Err(running(name, &volume)))
@@ -79,19 +80,19 @@ pub(super) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
     }
 }
 
-/// The temporary volumes that are to get this name. Fails if a volume has it.
+/// The temporary volumes whose final name is `name`. Fails if that name is taken.
 async fn imports_of(session: &Session, name: &str) -> Result<Vec<Volume>, Failure> {
     let mut volumes = ask!(session, "list volumes", FRESH, AdminClient.list_volumes(all(FRESH)))?.volumes;
     if let Some(taken) = volumes.iter().find(|volume| volume.name.split('@').next() == Some(name)) {
         return Err(Failure::new(Exit::Conflict, format!("import volume {name}: {} exists", taken.name))
-            .remedy("an import makes a new volume, so choose another name"));
+            .remedy("an import creates a new volume, so choose another name"));
     }
     let ids = labelled(session, TARGET_LABEL, name).await?;
     volumes.retain(|volume| ids.contains(&volume.id) && volume.name.starts_with(PREFIX));
     Ok(volumes)
 }
 
-/// Watches the volume for a few seconds. In doubt it counts as in use.
+/// Observes the volume for a few seconds. When in doubt, it counts as in use.
 async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> {
     let (started, mut last_idle) = (Instant::now(), None);
     loop {
@@ -112,7 +113,8 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
             return Ok(true);
         }
         if started.elapsed() >= QUIET && (open == Some(0) || idle.is_none()) {
-            // Without the client's answer only the expiry of the mapping tells, and a permanent one does not expire.
+            // If the client does not answer, only an expiring mapping proves abandonment, and a permanent one never
+            // expires.
             return Ok(open.is_none());
         }
         last_idle = idle;

@@ -1,4 +1,4 @@
-//! `pflex volume access-limit` and `pflex volume map --exclusive`: guards against a mapping that should not be made.
+//! `pflex volume access-limit` and `pflex volume map`, which enforces the limit and `--exclusive`.
 
 use pflex_common::guards;
 use pflex_proto::pb::{
@@ -14,7 +14,7 @@ use crate::{
     output::{Document, Record},
 };
 
-/// Sets the access limit if one is given, and prints the limit that holds.
+/// Sets the access limit if one is given, and prints the effective limit.
 pub(super) async fn limit(tool: &Tool, session: &Session, name: String, limit: Option<Rights>) -> Result<(), Failure> {
     let (what, fresh) = (format!("access limit of volume {name}"), Freshness::Linearizable);
     if let Some(limit) = limit {
@@ -49,7 +49,7 @@ pub(super) async fn map(
     if request.exclusive || volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc_id) {
         return change!(session, what, PropertiesClient.map_volume_if(request));
     }
-    // A new mapping has nothing to keep, and every release knows this call.
+    // A new mapping has no settings to preserve, so use the RPC that every release supports.
     let request = MapVolumeRequest {
         request: None,
         volume: request.volume,

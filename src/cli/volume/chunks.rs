@@ -1,5 +1,5 @@
-//! `pflex volume chunks`: where each 1 MiB of a volume lives. Computed from the volume and the placement-group table;
-//! there are no chunk rows anywhere. A chunk is listed whether or not it was ever written.
+//! `pflex volume chunks`: shows the placement of each 1 MiB chunk of a volume. Placement is computed from the PG table,
+//! not stored per chunk, so unwritten chunks are listed too.
 
 use std::collections::HashMap;
 
@@ -31,7 +31,7 @@ pub(in crate::cli) struct Args {
     /// The first chunk to show.
     #[arg(long, default_value_t = 0)]
     first: u64,
-    /// How many to show.
+    /// The number of chunks to show.
     #[arg(long, default_value_t = DEFAULT_COUNT)]
     count: u64,
     #[command(flatten)]
@@ -56,8 +56,8 @@ async fn pool_of(session: &Session, fresh: Freshness, volume: &Volume) -> Result
     let request: ListRequest = all(fresh);
     let pools = ask!(session, "list pools", fresh, AdminClient.list_pools(request))?.pools;
     pools.into_iter().filter_map(|row| row.pool).find(|pool| pool.id == volume.pool_id).ok_or_else(|| {
-        Failure::new(Exit::Failed, format!("volume {} names pool #{}, which is gone", volume.name, volume.pool_id))
-            .remedy("run it again")
+        Failure::new(Exit::Failed, format!("pool #{} of volume {} no longer exists", volume.pool_id, volume.name))
+            .remedy("run the command again")
     })
 }
 

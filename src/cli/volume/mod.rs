@@ -1,4 +1,4 @@
-//! `pflex volume`: block devices that clients see.
+//! `pflex volume`: manages volumes and their mappings to clients.
 
 mod access;
 mod chunks;
@@ -57,7 +57,7 @@ pub(super) struct Args {
 /// How IO on the volume is authorised.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// One token for any IO for a minute, renewed in the background.
+    /// One token covers all IO for a minute and is renewed in the background.
     Lease,
     /// One token for each IO.
     PerIo,
@@ -74,29 +74,30 @@ pub(super) enum Rights {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Make a volume.
+    /// Create a volume.
     #[command(after_help = "Example:\n  pflex volume create db --size 10GiB --pool default")]
     Create {
         name: String,
-        /// Like 512MiB, 10GB or 1.5T; rounded up to a multiple of 4KiB.
+        /// The size, like 512MiB, 10GB or 1.5T; rounded up to a multiple of 4KiB.
         #[arg(long, value_parser = parse_volume_size)]
         size: u64,
-        /// Where its space comes from.
+        /// The pool that stores the volume.
         #[arg(long, default_value = "default", add = Of::Pools.candidates())]
         pool: String,
-        /// How IO is authorised: by a token that is renewed each 15 s, or by one for each operation, signed and recorded by the
-        /// MDM leader before the operation starts. That costs a command of the quorum for each batch of operations, and IO
-        /// stops while no leader answers.
+        /// How IO is authorised: by a token renewed every 15 s, or by one token per operation, which the MDM leader
+        /// signs and records before the operation starts. Per-IO tokens cost one Raft commit per batch of operations,
+        /// and IO stops while there is no leader.
         #[arg(long, value_enum, default_value_t = Mode::Lease)]
         token_mode: Mode,
-        /// Encrypt it with the first key of this file, which its clients need in their `volume_key_file`. No server sees it.
+        /// Encrypt the volume with the first key in this file. Its clients need that key in their `volume_key_file`;
+        /// servers never see it.
         #[arg(long, value_name = "FILE")]
         key_file: Option<PathBuf>,
-        /// Succeed if it exists already with these properties.
+        /// Succeed if the volume already exists with these properties.
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Make a volume with the content of a snapshot, or of a volume as it is now. Nothing is copied.
+    /// Create a thin clone of a snapshot or of a volume's current content. No data is copied.
     #[command(after_help = "Example:\n  pflex volume clone db@monday db-test")]
     Clone {
         #[arg(add = Of::Volumes.candidates())]
@@ -109,7 +110,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show one.
+    /// Show a volume.
     #[command(after_help = "Example:\n  pflex volume show db")]
     Show {
         #[arg(add = Of::Volumes.candidates())]
@@ -117,14 +118,14 @@ pub(super) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Give it another name.
+    /// Rename a volume.
     #[command(after_help = "Example:\n  pflex volume rename db db-old")]
     Rename {
         #[arg(add = Of::Volumes.candidates())]
         name: String,
         new_name: String,
     },
-    /// Make it larger or smaller, while it is in use. Shrink the file system on it first.
+    /// Grow or shrink a volume online. Before shrinking it, shrink the file system on it.
     #[command(after_help = "Example:\n  pflex volume resize db --size 20GiB")]
     Resize {
         #[arg(add = Of::Volumes.candidates())]
@@ -132,79 +133,81 @@ pub(super) enum Verb {
         /// The new size, like 20GiB, or an increase, like +5G; rounded up to a multiple of 4KiB.
         #[arg(long, value_parser = parse_new_size)]
         size: NewSize,
-        /// Shrink it even if data was written beyond the new end.
+        /// Shrink even if data was written beyond the new size, and discard that data.
         #[arg(long)]
         discard_data: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Move it with its snapshots to another pool, while it is in use.
+    /// Move a volume and its snapshots to another pool, online.
     #[command(after_help = "Example:\n  pflex volume move db --pool fast --wait")]
     Move(relocate::MoveArgs),
-    /// Give a clone its own copy of the data that it shares with other volumes, while it is in use.
+    /// Give a clone its own copy of the data that it shares with other volumes, online.
     #[command(after_help = "Example:\n  pflex volume flatten db-test --wait")]
     Flatten(relocate::FlattenArgs),
-    /// Show it to a client, which then serves it as an NBD export of its name. Mapping it again changes only what is named.
+    /// Map a volume to a client, which serves it as an NBD export of the same name. Mapping it again changes only the
+    /// given options.
     #[command(after_help = "Example:\n  pflex volume map db sdc1 --access ro")]
     Map {
         #[arg(add = Of::Volumes.candidates())]
         volume: String,
         #[arg(add = Of::Clients.candidates())]
         sdc: String,
-        /// What the client may do [default for a new mapping: rw, and ro for a read-only snapshot].
+        /// The access mode [default for a new mapping: rw, or ro for a read-only snapshot].
         #[arg(long, value_enum)]
         access: Option<Rights>,
-        /// IOs per second at most; 0 for no limit.
+        /// Maximum IOPS; 0 for no limit.
         #[arg(long)]
         iops: Option<u64>,
-        /// Bytes per second at most, like 100MB/s; 0 for no limit.
+        /// Maximum bytes per second, like 100MB/s; 0 for no limit.
         #[arg(long, value_parser = parse_rate)]
         bandwidth: Option<u64>,
-        /// Refuse if it is mapped to another client.
+        /// Fail if the volume is mapped to another client.
         #[arg(long)]
         exclusive: bool,
-        /// Return when the client serves it: what is mapped is known to the client a moment later. And where it takes the
-        /// right to write away, wait longer than --timeout for servers that cannot be reached, as `unmap` does.
+        /// Wait until the client serves the volume. When revoking write access, also wait beyond --timeout for
+        /// unreachable servers, as `unmap` does.
         #[arg(long)]
         wait: bool,
     },
-    /// Show or set the most that any mapping of it may allow.
+    /// Show or set the highest access mode that a mapping of the volume may have.
     #[command(after_help = "Example:\n  pflex volume access-limit golden-image ro")]
     AccessLimit {
         #[arg(add = Of::Volumes.candidates())]
         volume: String,
         limit: Option<Rights>,
     },
-    /// Change how much a client may do with it; what is not named stays. Holds at once, also for what waits already.
+    /// Change the IOPS and bandwidth limits of a mapping. Omitted limits are kept; changes apply at once, also to
+    /// queued IO.
     #[command(after_help = "Example:\n  pflex volume limits db sdc1 --iops 500 --bandwidth 50MiB")]
     Limits {
         #[arg(add = Of::Volumes.candidates())]
         volume: String,
         #[arg(add = Of::Clients.candidates())]
         sdc: String,
-        /// IOs per second at most; 0 for no limit.
+        /// Maximum IOPS; 0 for no limit.
         #[arg(long, required_unless_present = "bandwidth")]
         iops: Option<u64>,
-        /// Bytes per second at most, like 100MB/s; 0 for no limit.
+        /// Maximum bytes per second, like 100MB/s; 0 for no limit.
         #[arg(long, value_parser = parse_rate)]
         bandwidth: Option<u64>,
     },
-    /// Take it away from a client; returns when no IO with the old authorisation can happen any more.
+    /// Unmap a volume from a client. Returns once no server accepts that client's IO on it.
     #[command(after_help = "Example:\n  pflex volume unmap db sdc1 --wait")]
     Unmap {
         #[arg(add = Of::Volumes.candidates())]
         volume: String,
         #[arg(add = Of::Clients.candidates())]
         sdc: String,
-        /// While a server cannot be reached, wait longer than --timeout: until the last token it accepts has expired, a
-        /// little more than a minute at most.
+        /// If a server is unreachable, wait beyond --timeout until the client's last token has expired: at most a
+        /// little over a minute.
         #[arg(long)]
         wait: bool,
-        /// Do not ask, though applications have it open.
+        /// Do not ask for confirmation if applications have the volume open.
         #[arg(long)]
         yes: bool,
     },
-    /// Remove it and its data.
+    /// Delete a volume and its data.
     #[command(after_help = "Example:\n  pflex volume delete db --yes")]
     Delete {
         #[arg(add = Of::Volumes.candidates())]
@@ -212,18 +215,18 @@ pub(super) enum Verb {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Write a snapshot, or what changed since another one, to a file with checksums.
+    /// Export a snapshot, or its changes since another snapshot, to a checksummed file.
     #[command(after_help = "Examples:\n  pflex volume export db@monday monday.pfx\n  \
                             pflex volume export db@tuesday --since monday | zstd > tuesday.pfx.zst")]
     Export(export::Args),
-    /// Make a volume of exported files. It appears only if all of them are whole.
+    /// Create a volume from export files. It appears only if all files are intact.
     #[command(after_help = "Example:\n  pflex volume import db-copy monday.pfx tuesday.pfx")]
     Import(import::Args),
     /// Wrap the keys of encrypted volumes with a new key, while they are in use. No data is rewritten.
     #[command(after_help = "Examples:\n  pflex volume rotate-key --all --key-file /etc/pflex/volumes.key\n  \
                             pflex volume rotate-key payroll --key-file new.key --old-key-file old.key")]
     RotateKey(rotate_key::Args),
-    /// Show where its chunks are.
+    /// Show the placement of a volume's chunks.
     #[command(after_help = "Example:\n  pflex volume chunks db --first 0 --count 16")]
     Chunks(chunks::Args),
 }
@@ -349,7 +352,7 @@ pub(super) async fn run(verb: Verb, tool: &Tool) -> Result<(), Failure> {
     }
 }
 
-/// Growing is harmless; shrinking is asked about like a deletion.
+/// Grows or shrinks a volume. Shrinking needs confirmation, like a deletion.
 async fn resize(
     tool: &Tool,
     session: &Session,
@@ -363,7 +366,10 @@ async fn resize(
     let (old, new) = (format_size(before), format_size(size));
     let what = format!("resize volume {name}");
     let volume = if size < before {
-        let action = format!("shrink volume {name} from {old} to {new} and discard the data beyond the new size");
+        let action = match discard_data {
+            true => format!("shrink volume {name} from {old} to {new} and discard the data beyond the new size"),
+            false => format!("shrink volume {name} from {old} to {new} if it has no data beyond the new size"),
+        };
         let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size, discard_data };
         let shrink = async |session: &Session| change!(session, &what, SnapshotsClient.shrink(request));
         confirmed(&snapshot::patient(tool, session), args, &action, &name, shrink).await?
@@ -380,7 +386,7 @@ async fn resize(
     print(tool, session, &volume).await
 }
 
-/// A new volume's key, which only clients can unwrap.
+/// Generates a new volume key, wrapped so that only clients with the key file can unwrap it.
 pub(super) fn new_key(file: &Path) -> Result<Vec<u8>, Failure> {
     ClientKey::load(file).and_then(|key| key.new_volume_key()).map_err(key_failure)
 }
@@ -389,7 +395,7 @@ fn key_failure(error: KeyError) -> Failure {
     Failure::new(Exit::Usage, error.to_string()).cause(error)
 }
 
-/// With `--if-not-exists` the volume may be an older one, which these keys must open.
+/// With `--if-not-exists` the volume may already exist; the given keys must then unwrap its key.
 fn check_key(what: &str, volume: &Volume, keys: &KeyRing) -> Result<(), Failure> {
     if keys.unwrap(&volume.wrapped_key).is_ok() {
         return Ok(());
@@ -398,14 +404,18 @@ fn check_key(what: &str, volume: &Volume, keys: &KeyRing) -> Result<(), Failure>
     Err(Failure::new(Exit::Conflict, format!("{what}: it exists and {state}")).remedy("choose another name"))
 }
 
-/// "If it does not exist" is about this very volume: a script that asked for another size must not go on with this one.
+/// With `--if-not-exists`, an existing volume of another size is an error, so that a script does not continue with it.
 fn check_size(what: &str, volume: &Volume, asked: u64) -> Result<(), Failure> {
     if volume.size_bytes == asked {
         return Ok(());
     }
-    let (is, wish) = (volume.size_bytes, asked);
-    Err(Failure::new(Exit::Conflict, format!("{what}: it exists with {is} bytes, not {wish}"))
-        .remedy("choose another name, or use `volume resize`"))
+    // Sizes that differ by only a few blocks can round to the same text.
+    let (actual, requested) = match (format_size(volume.size_bytes), format_size(asked)) {
+        (actual, requested) if actual != requested => (actual, requested),
+        _ => (format!("{} bytes", volume.size_bytes), format!("{asked} bytes")),
+    };
+    Err(Failure::new(Exit::Conflict, format!("{what}: it exists with {actual}, not {requested}"))
+        .remedy("choose another name, or use `pflex volume resize`"))
 }
 
 async fn find(session: &Session, fresh: Freshness, action: &str, name: &str) -> Result<Volume, Failure> {
@@ -414,7 +424,7 @@ async fn find(session: &Session, fresh: Freshness, action: &str, name: &str) -> 
     only(reply.volumes, "volume", name)
 }
 
-/// The volume as a change left it. The change is done, so a failure to look up names must not turn it into an error.
+/// Prints the volume after a change. The change has succeeded, so a failed name lookup is not an error.
 async fn print(tool: &Tool, session: &Session, volume: &Volume) -> Result<(), Failure> {
     let names = Lookup::load(session, Freshness::Linearizable).await.unwrap_or_default();
     tool.print(&Document::One(names.record(volume)))

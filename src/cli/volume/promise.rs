@@ -1,12 +1,11 @@
-//! A word about what is allowed and easily forgotten: volumes that add up to more than their pool can hold, and two clients that
-//! write to one volume.
+//! Warnings about risky but allowed configurations: an over-committed pool, and a volume with several writers.
 
 use pflex_common::guards;
 use pflex_proto::pb::{ListRequest, PoolRow, Volume, admin_client::AdminClient};
 
 use crate::client::{Freshness, Session, ask};
 
-/// Says it on stderr. The volume is made: that its pool cannot be looked at now is no failure.
+/// Prints a note if the volume's pool is over-committed. The volume already exists, so a failed lookup is ignored.
 pub(super) async fn check(session: &Session, volume: &Volume) {
     let request = ListRequest { stale: true, name: String::new() };
     let Ok(reply) = ask!(session, "list pools", Freshness::Stale, AdminClient.list_pools(request)) else { return };
@@ -16,7 +15,7 @@ pub(super) async fn check(session: &Session, volume: &Volume) {
     }
 }
 
-/// Says on stderr that several clients may write.
+/// Warns if several clients can write to the volume.
 pub(super) fn warn_shared(volume: &Volume) {
     if let Some(warning) = guards::several_writers(volume) {
         eprintln!("warning: {warning}");

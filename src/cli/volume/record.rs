@@ -1,4 +1,4 @@
-//! A volume as it is printed.
+//! The output record of a volume.
 
 use pflex_common::guards;
 use pflex_proto::pb::{Access, Mapping, TokenMode, Volume};
@@ -10,14 +10,14 @@ use crate::{
     output::{Record, Value},
 };
 
-/// What the owners of these volumes must hear, for people. The list itself says it in `without_data`.
+/// Warns on stderr about volumes whose data is lost. Data formats report this in `without_data`.
 pub(crate) fn warn_without_data<'a>(names: impl Iterator<Item = &'a str>) {
     if let Some(warning) = guards::without_data(&names.collect::<Vec<_>>()) {
         eprintln!("{warning}");
     }
 }
 
-/// The names that a volume's ids stand for.
+/// Resolves the pool and client ids of a volume to names.
 #[derive(Default)]
 pub(super) struct Lookup {
     pools: Names,
@@ -57,7 +57,7 @@ impl Lookup {
             Access::ReadWrite | Access::Unspecified => "rw",
             Access::ReadOnly => "ro",
         };
-        // No limit is null, not 0: a reader must not take it for "nothing allowed".
+        // No limit is printed as null, because 0 could be read as "nothing allowed".
         let limit = |value: u64| Some(value).filter(|value| *value > 0);
         Value::Object(vec![
             ("sdc", self.sdcs.of(mapping.sdc_id).into()),

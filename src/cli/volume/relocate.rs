@@ -1,4 +1,5 @@
-//! `pflex volume move` and `pflex volume flatten`. The servers do the copying, so it goes on when this command ends.
+//! `pflex volume move` and `pflex volume flatten`. The servers copy the data, so the operation continues if this
+//! command exits.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,6 @@ use crate::{
     units::format_size,
 };
 
-/// Between two looks, and between two lines of progress.
 const PAUSE: Duration = Duration::from_millis(100);
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
@@ -24,16 +24,16 @@ const TELL_EVERY: Duration = Duration::from_secs(5);
 pub(in crate::cli) struct MoveArgs {
     #[arg(add = Of::Volumes.candidates())]
     name: String,
-    /// The pool to move it to.
+    /// The destination pool.
     #[arg(long, group = "action", add = Of::Pools.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pool: Option<String>,
-    /// Show how far its move or flattening is.
+    /// Show the progress of the volume's move or flatten.
     #[arg(long, group = "action")]
     status: bool,
-    /// End its move or flattening. It stays where it is, and what was copied is freed.
+    /// Cancel the move or flatten. The volume stays in its pool, and the copied data is freed.
     #[arg(long, group = "action")]
     cancel: bool,
-    /// Return when it is in the new pool.
+    /// Wait until the volume is in the new pool.
     #[arg(long, conflicts_with_all = ["status", "cancel"])]
     wait: bool,
 }
@@ -42,7 +42,7 @@ pub(in crate::cli) struct MoveArgs {
 pub(in crate::cli) struct FlattenArgs {
     #[arg(add = Of::Volumes.candidates())]
     name: String,
-    /// Return when it is done. Without this, `pflex volume move NAME --status` shows how far it is.
+    /// Wait until the flatten ends. Otherwise `pflex volume move NAME --status` shows its progress.
     #[arg(long)]
     wait: bool,
 }
@@ -85,12 +85,12 @@ async fn begin(
             return print(tool, shown);
         }
         let Some(moving) = shown.moving.filter(|moving| moving.to_tree_id == to_tree) else {
-            let why = format!("{what}: that was called off, and the volume is in pool {} as before", shown.pool);
+            let why = format!("{what}: it was cancelled, and the volume is still in pool {}", shown.pool);
             return Err(Failure::new(Exit::Conflict, why).remedy("`pflex event list` has the reason"));
         };
         if tool.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
-            return Err(Failure::new(Exit::TimedOut, format!("{what}: it goes on, {}", progress(&moving)))
-                .remedy(format!("`pflex volume move {name} --status` shows how far it is, and --cancel ends it")));
+            return Err(Failure::new(Exit::TimedOut, format!("{what}: still running, {}", progress(&moving)))
+                .remedy(format!("follow it with `pflex volume move {name} --status`, or stop it with --cancel")));
         }
         if told.elapsed() >= TELL_EVERY {
             told = Instant::now();
@@ -110,7 +110,7 @@ async fn look(session: &Session, what: &str, name: &str) -> Result<ShowMoveReply
 }
 
 fn progress(TreeMoveStatus { round, copied_bytes, trouble, .. }: &TreeMoveStatus) -> String {
-    let waits = if trouble.is_empty() { String::new() } else { format!("; it waits: {trouble}") };
+    let waits = if trouble.is_empty() { String::new() } else { format!("; waiting: {trouble}") };
     format!("{} copied, round {round}{waits}", format_size(*copied_bytes))
 }
 
@@ -123,6 +123,6 @@ fn print(tool: &Tool, ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> 
         .column("moving_to", "MOVING TO", moving.map(|moving| &moving.to_pool))
         .column("round", "ROUND", moving.map(|moving| moving.round))
         .column("copied_bytes", "COPIED", moving.map(|moving| Value::Bytes(moving.copied_bytes)))
-        .column("trouble", "TROUBLE", moving.map(|moving| &moving.trouble).filter(|trouble| !trouble.is_empty()));
+        .column("trouble", "PROBLEM", moving.map(|moving| &moving.trouble).filter(|trouble| !trouble.is_empty()));
     tool.print(&Document::One(record))
 }

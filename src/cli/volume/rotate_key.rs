@@ -32,19 +32,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(clap::Args, Debug)]
 #[command(group = clap::ArgGroup::new("which").required(true))]
 pub(in crate::cli) struct Args {
-    /// Each with all snapshots and clones that share its key.
+    /// The volumes to rotate, each with all snapshots and clones that share its key.
     #[arg(group = "which", add = Of::Volumes.candidates())]
     volumes: Vec<String>,
-    /// Every volume, snapshot and clone that one of the given keys opens.
+    /// Rotate every volume, snapshot and clone that one of the given keys opens.
     #[arg(long, group = "which")]
     all: bool,
-    /// The new key on the first line, and the old keys below it.
+    /// A file with the new key on the first line and the old keys below it.
     #[arg(long, value_name = "FILE")]
     key_file: PathBuf,
-    /// Old keys that are in a file of their own.
+    /// An additional file with old keys. Repeatable.
     #[arg(long, value_name = "FILE")]
     old_key_file: Vec<PathBuf>,
-    /// Go on although a client that has one of the volumes mapped is not known to hold the new key.
+    /// Continue even if a client with one of the volumes mapped has not reported the new key.
     #[arg(long)]
     force: bool,
     /// List which key each volume has, run the checks, and change nothing.
@@ -60,7 +60,7 @@ enum Wrapping {
     Unknown,
 }
 
-/// The keys of the command line.
+/// The keys given on the command line.
 struct Keys<'a> {
     ring: &'a KeyRing,
     new: &'a ClientKey,
@@ -110,10 +110,10 @@ pub(super) async fn run(args: Args, tool: &Tool, session: &Session) -> Result<()
     }
     let cause = match left.iter().all(|volume| volume.protected_until_ms != 0) {
         true => "a protected snapshot cannot be changed",
-        false => "it was made or changed meanwhile",
+        false => "it was created or changed during the rotation",
     };
     Err(Failure::new(Exit::Conflict, format!("the old key still wraps {}: {cause}", named(&left)))
-        .remedy("keep the old key, and run this command again when no protection holds any more"))
+        .remedy("keep the old key, and run this command again once no snapshot is protected"))
 }
 
 impl Keys<'_> {
@@ -135,7 +135,7 @@ impl Keys<'_> {
     }
 }
 
-/// The encrypted volumes that the command is about. Fails if the given keys do not open a named volume, or any at all.
+/// Selects the encrypted volumes to rotate. Fails if the given keys do not open a named volume, or open none at all.
 async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<Volume>, Failure> {
     let wrong_key = |what: &str| {
         Failure::new(Exit::Conflict, format!("none of the given keys opens {what}"))
@@ -184,9 +184,10 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
     let rows = ask!(session, what, FRESH, AdminClient.list_sdcs(all(FRESH)))?.sdcs;
     let clients = rows.into_iter().filter_map(|row| row.sdc).filter(|sdc| lacking.contains(&sdc.id));
     let names = clients.map(|sdc| sdc.name).collect::<Vec<_>>().join(", ");
-    Err(Failure::new(Exit::Conflict, format!("no key was rotated: the new key is not reported by sdc {names}")).remedy(
-        "add it to the `volume_key_file` there; for a client that is stopped or of release 0.3.0, give --force",
-    ))
+    Err(Failure::new(Exit::Conflict, format!("no key was rotated: the new key is not reported by client {names}"))
+        .remedy(
+            "add it to the `volume_key_file` there; for a client that is stopped or of release 0.3.0, give --force",
+        ))
 }
 
 /// The first name, and how many others there are.

@@ -1,6 +1,6 @@
-//! `pflex volume map --wait`: done when the client serves the volume. Mapping is a fact of the cluster at once; the client
-//! hears of it a moment later, and only its own word counts, given at its NBD port or, if only its own host reaches that, at
-//! its management port. A client inside an application has only that one.
+//! `pflex volume map --wait`: waits until the client serves the volume. The client learns of a mapping shortly after it
+//! is committed, so the client itself is probed: at its NBD port, or at its management port if NBD is loopback-only or
+//! the client is embedded in an application.
 
 use std::{
     net::ToSocketAddrs as _,
@@ -19,9 +19,8 @@ use crate::{
     units::format_duration,
 };
 
-/// Between two questions.
 const PAUSE: Duration = Duration::from_millis(50);
-/// For one answer of the management port.
+/// Timeout for one probe of the management port.
 const ANSWER: Duration = Duration::from_secs(2);
 
 pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Result<(), Failure> {
@@ -34,13 +33,14 @@ pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &s
         if Instant::now() >= deadline {
             let waited = format_duration(session.timeout());
             return Err(Failure::new(Exit::TimedOut, format!("{what}: it is mapped, but after {waited} {missing}"))
-                .remedy("see that the client runs, or give a longer --timeout"));
+                .remedy("check that the client is running, or give a longer --timeout"));
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// What is missing; none if the client serves the volume. Its address is asked each time: it may register meanwhile.
+/// Why the client does not serve the volume yet; `None` once it does. Looks up its address each time, because it may
+/// register meanwhile.
 async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
     let row = only(ask!(session, what, fresh, AdminClient.list_sdcs(one(fresh, sdc)))?.sdcs, "sdc", sdc)?;
@@ -50,7 +50,7 @@ async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Resu
     }
     // Waiting does not help a client that lacks the key.
     let locked = |why: &str| Failure::new(Exit::Conflict, format!("{what}: it is mapped, but {sdc} refuses it: {why}"));
-    // Its loopback address is not ours: nobody would answer there, or another client.
+    // A remote client's loopback address would reach nothing on this host, or a different client.
     let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
     let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
     if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(is_only_way) {
@@ -68,7 +68,7 @@ async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Resu
     let Some(address) = nbd.to_socket_addrs().ok().and_then(|mut all| all.next()) else {
         return Ok(Some(format!("{sdc} cannot be reached at {nbd} from here")));
     };
-    // Blocks for a second at most; nothing else runs in this process meanwhile.
+    // Blocks for at most a second, which is fine: no other task runs in this process.
     Ok(match nbd_probe::refusal(address, &volume.name) {
         Ok(None) => None,
         Ok(Some(why)) if is_key_refusal(&why) => return Err(locked(&why)),

@@ -1,4 +1,4 @@
-//! The space that a volume takes, for the lists and the `show` of volumes and snapshots.
+//! Space usage columns for `list` and `show` of volumes and snapshots.
 
 use pflex_proto::pb::{Volume, VolumeUsageRequest, snapshots_client::SnapshotsClient};
 
@@ -8,7 +8,7 @@ use crate::{
     output::{Record, Value},
 };
 
-/// The columns for a volume that came in a list: other answers lack these figures.
+/// Adds the allocation columns. Only volumes from a list reply carry these figures.
 pub(in crate::cli) fn allocation(record: Record, volume: &Volume) -> Record {
     let (allocated, freed) = (volume.allocated_bytes.map(Value::Bytes), volume.reclaimable_bytes.map(Value::Bytes));
     if volume.snapshot_of == 0 {
@@ -18,7 +18,8 @@ pub(in crate::cli) fn allocation(record: Record, volume: &Volume) -> Record {
     }
 }
 
-/// Only a leader knows the figures. Counting a large pool takes minutes, so they are shown meanwhile, too.
+/// Adds detailed usage, which only the leader knows. Accounting takes minutes in a large pool, so partial figures are
+/// shown too.
 pub(in crate::cli) async fn added(
     record: Record,
     session: &Session,

@@ -1,6 +1,8 @@
-//! `pflex volume unmap`, and `map` where it takes the right to write away: done when no server admits IO under the old authorisation any more (S20). While a server cannot
-//! be reached, that is when the last token it might still accept has expired, a little more than a minute at most. The
-//! command says so and waits as long as it may: for `--timeout`, or with `--wait` to the end.
+//! `pflex volume unmap`, and the wait for revoked access that `map` and `sdc revoke` share.
+//!
+//! Access is revoked once no server accepts IO under the old authorisation (S20). If a server is unreachable, that is
+//! when the last token it might accept has expired, at most a little over a minute later. The command waits up to
+//! `--timeout`, or to the end with `--wait`.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -40,8 +42,8 @@ pub(super) async fn run(
     }
 }
 
-/// Whether to go on although applications have the volume open: their requests fail from then on. A person is asked; a script is
-/// warned, because it has always gone on.
+/// Whether to unmap although applications have the volume open, which fails their IO. Asks at a terminal; for
+/// compatibility, a script only gets a warning.
 async fn let_go(session: &Session, volume: &str, sdc: &str) -> Result<bool, Failure> {
     let connections = connections(session, volume, sdc).await.unwrap_or(0);
     let Some(what) = guards::open_connections(volume, sdc, connections) else { return Ok(true) };
@@ -52,8 +54,8 @@ async fn let_go(session: &Session, volume: &str, sdc: &str) -> Result<bool, Fail
     Ok(true)
 }
 
-/// Returns when no server admits any more what was admitted before, or fails when that takes too long. `done` says what
-/// the volume is now, and what may still be admitted.
+/// Waits until no server accepts the revoked access, or fails if that would exceed the timeout. In messages, `done` is
+/// the new state and `still` is the IO that may still be accepted.
 pub(in crate::cli) async fn revoked(
     session: &Session,
     what: &str,
@@ -67,7 +69,7 @@ pub(in crate::cli) async fn revoked(
     let left = session.timeout().saturating_sub(started.elapsed());
     if pending > left && !wait {
         let why = format!(
-            "{what}: it is {done}, but {servers} cannot be reached and may admit {still} for {} more",
+            "{what}: it is {done}, but {servers} cannot be reached and may accept {still} for {} more",
             format_duration(pending)
         );
         return Err(Failure::new(Exit::TimedOut, why).remedy("wait that long, or give --wait or a longer --timeout"));
@@ -77,7 +79,7 @@ pub(in crate::cli) async fn revoked(
     Ok(())
 }
 
-/// How long a server that could not be reached may still admit IO; none if all have confirmed.
+/// How long an unreachable server may still accept IO; `None` if all servers have confirmed.
 fn pending(reply: &MappingReply) -> Option<Duration> {
     let ms = reply.pending_until_log_ms.saturating_sub(reply.log_time_ms);
     (ms > 0).then(|| Duration::from_millis(ms))

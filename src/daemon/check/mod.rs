@@ -1,7 +1,7 @@
 //! Checks a daemon's configuration without starting it.
 //!
-//! Errors come from the code with which the daemon reads the file, so the two cannot disagree. [`source`] finds their lines,
-//! [`problem`] words them, and [`warnings`] adds what only looks wrong on this host.
+//! The check uses the daemon's own parser, so the two cannot disagree. [`source`] finds line numbers, [`problem`]
+//! formats errors, and [`warnings`] reports valid settings that look wrong on this host.
 
 mod problem;
 mod source;
@@ -55,7 +55,7 @@ fn errors<T: DeserializeOwned, C, E: fmt::Display>(
     }
 }
 
-/// The role that the file's name begins with, or else the one that knows more of its keys than any other.
+/// Guesses the role from the file name's prefix, or else from which role recognises the most keys.
 fn guess(path: &Path, table: &Table) -> Option<Role> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let known = |role| {

@@ -56,7 +56,7 @@ impl Problem {
     }
 }
 
-/// Without the line, which callers put beside the file's name.
+/// Omits the line number, which callers print next to the file name.
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.key.is_empty() && !self.what.starts_with(&format!("`{}`", self.key)) {

@@ -17,7 +17,7 @@ struct Entry {
 pub(in crate::daemon) struct Source(Vec<Entry>);
 
 impl Source {
-    /// Empty if the text is not TOML.
+    /// Indexes the keys of `text`; the result is empty if it is not valid TOML.
     pub(in crate::daemon) fn of(text: &str) -> Self {
         let mut source = Self::default();
         if let Ok(table) = DeTable::parse(text) {
@@ -39,8 +39,8 @@ impl Source {
         self.0.iter().find(|entry| entry.key == key).map(|entry| entry.line)
     }
 
-    /// The key that a component's message is about. Such a message names the key, quotes its value, or both. Of two entries that
-    /// fit equally the later one is taken: it is the duplicate.
+    /// Finds the key that a validation message refers to, by its name, its quoted value, or both. Of two equal matches
+    /// the later one is chosen, because it is the duplicate.
     pub(super) fn subject_of(&self, message: &str) -> Option<&str> {
         let complaint = message.split(';').next().unwrap_or_default();
         let words: Vec<_> = complaint.split([' ', '`', '"', ',']).filter(|word| !word.is_empty()).collect();

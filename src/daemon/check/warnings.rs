@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{Problem, Settings};
 use crate::daemon::settings::TLS_CERTIFICATES;
 
-/// The ports of all kinds of daemon. `listen_` before a name overrides where it is bound.
+/// The port keys of all daemons. The prefix `listen_` overrides the bind address.
 const PORTS: [&str; 7] = ["api", "raft", "data", "control", "management", "nbd", "listen"];
 
 /// A key, and what is wrong with it.
@@ -20,7 +20,7 @@ pub(super) fn of(settings: &Settings) -> Vec<Problem> {
     found.extend(ports(settings));
     let cluster = settings.table.get("cluster").and_then(Value::as_str);
     if cluster.and_then(|id| Uuid::try_parse(id).ok()).is_some_and(|id| id.is_nil()) {
-        found.push(("cluster".into(), "this is the example's all-zero id; put in your cluster's own".into()));
+        found.push(("cluster".into(), "this is the example's all-zero id; replace it with your cluster's id".into()));
     }
     if let Some(error) = settings.tls.as_ref().and_then(|given| tls::authority(&given.dir).err()) {
         found.push((TLS_CERTIFICATES.into(), error.to_string()));
@@ -29,7 +29,7 @@ pub(super) fn of(settings: &Settings) -> Vec<Problem> {
     found.into_iter().map(warning).collect()
 }
 
-/// Why other hosts would not reach a port that is bound at this address. Debian maps a host's own name to 127.0.1.1.
+/// Explains why other hosts could not reach a port bound to this name. Debian maps a host's own name to 127.0.1.1.
 pub(crate) fn unreachable_name(endpoint: &Endpoint) -> Option<String> {
     let what = match endpoint.to_string().to_socket_addrs().ok().and_then(|mut found| found.next()) {
         None => "no address".to_owned(),
@@ -38,7 +38,10 @@ pub(crate) fn unreachable_name(endpoint: &Endpoint) -> Option<String> {
         }
         Some(_) => return None,
     };
-    Some(format!("{} has {what} on this host; correct DNS or /etc/hosts, or give an IP address", endpoint.host()))
+    Some(format!(
+        "{} resolves to {what} on this host; correct DNS or /etc/hosts, or give an IP address",
+        endpoint.host()
+    ))
 }
 
 fn paths(settings: &Settings) -> Vec<Warning> {
@@ -47,7 +50,7 @@ fn paths(settings: &Settings) -> Vec<Warning> {
     for (key, path) in settings.data_dir().map(|dir| ("data_dir".to_owned(), dir)).into_iter().chain(devices) {
         let needed = if path.starts_with("/dev") { Some(path.as_path()) } else { path.parent() };
         if path.is_relative() {
-            found.push((key, "a relative path depends on where the daemon is started; begin it with /".into()));
+            found.push((key, "a relative path depends on the daemon's working directory; use an absolute path".into()));
         } else if let Some(missing) = needed.filter(|needed| key != "data_dir" && !needed.exists()) {
             found.push((key, format!("{} does not exist on this host", missing.display())));
         }
@@ -65,7 +68,7 @@ fn ports(settings: &Settings) -> Vec<Warning> {
     for (key, endpoint) in PORTS.into_iter().filter_map(|port| settings.listener(port)) {
         found.extend(unreachable_name(&endpoint).map(|why| (key.clone(), why)));
         if let Some(other) = taken.insert(endpoint.clone(), key.clone()).filter(|_| endpoint.port() != 0) {
-            found.push((key, format!("`{other}` has {endpoint} too; give each its own port")));
+            found.push((key, format!("`{other}` also uses {endpoint}; give each its own port")));
         }
     }
     found

@@ -153,7 +153,7 @@ impl<T: Send> Answer<T> {
     /// Returns the reply; an attempt must have succeeded.
     fn take(self) -> T {
         let answer = self.0.into_inner().expect("no code panics while it holds this lock");
-        answer.expect("a sending that succeeds leaves its answer")
+        answer.expect("a successful attempt stores its reply")
     }
 }
 
@@ -163,7 +163,7 @@ impl MdmClient {
         Self::made(name.into(), members, None)
     }
 
-    /// Like [`new`](Self::new), but persists learned members in the file `memory`, so that a restart finds the cluster
+    /// Like [`new`](Self::new), but persists learned members in `members_file`, so that a restart finds the cluster
     /// even if all configured members were replaced. An unreadable file is ignored. The sibling file `followed` stores
     /// the newest history point, to detect rolled-back MDMs (S18).
     pub fn with_memory(name: impl Into<String>, members: Vec<Endpoint>, memory: PathBuf) -> Self {
@@ -202,7 +202,7 @@ impl MdmClient {
         });
         // Not fatal: the file is read only at startup, which also has the configured members.
         if let Ok(Err(error)) = written.await {
-            tracing::warn!("cannot remember the MDMs: {error}: {}", error.io());
+            tracing::warn!("cannot save the list of MDMs: {error}: {}", error.io());
         }
     }
 

@@ -16,7 +16,7 @@ const SYSTEM_AUTHORITIES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/e
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChannelError {
     /// The endpoint is not a valid URL, or its TLS certificates are invalid.
-    #[error("{endpoint} is no endpoint: {source}")]
+    #[error("invalid collector endpoint {endpoint}: {source}")]
     Endpoint {
         /// The endpoint as configured.
         endpoint: String,

@@ -3,18 +3,20 @@
 use std::{fmt, time::Duration};
 
 use super::rejected::Rejected;
+use crate::display::format_duration;
 use crate::telemetry::{
     metrics::Counter,
     settings::{Collector, Signal},
 };
 
 crate::instruments! {
-    /// What telemetry says of itself.
+    /// Metrics of the telemetry exporter.
     pub(super) table TABLE of "telemetry";
 
-    /// Spans, log records and data points of metrics that a collector took.
+    /// Spans, log records and metric data points that a collector accepted.
     SENT: Counter = "pflex.telemetry.sent", "{item}", ["pflex.signal"];
-    /// Those that nobody got, because the collector did not take them or they came faster than it did.
+    /// Spans, log records and metric data points that were dropped, because the collector did not accept them or the
+    /// export queue was full.
     LOST: Counter = "pflex.telemetry.lost", "{item}", ["pflex.signal", "pflex.reason"];
 }
 
@@ -37,7 +39,7 @@ impl Delivery {
 
     /// Unwraps a newly built channel or exporter. On error, logs that this signal will not be sent and returns `None`.
     pub(super) fn connected<T, E: fmt::Display>(&self, made: Result<T, E>) -> Option<T> {
-        made.map_err(|error| tracing::error!("no {} are sent: {error}", self.signal.name())).ok()
+        made.map_err(|error| tracing::error!("cannot export {}: {error}", self.signal.name())).ok()
     }
 
     /// Awaits the export of `count` items, with the collector's timeout. Returns whether the message was at least
@@ -54,17 +56,19 @@ impl Delivery {
                 (items.min(count), Some(format!("{items} of {count} were rejected: {why}")))
             }
             Ok(Err(error)) => (count, Some(error.to_string())),
-            Err(_) => (count, Some(format!("no answer within {} ms", self.timeout.as_millis()))),
+            Err(_) => (count, Some(format!("no answer within {}", format_duration(self.timeout)))),
         };
         self.lost.add(lost);
         self.sent.add(count - lost);
         let (signal, endpoint, failed) = (self.signal.name(), &self.endpoint, failure.is_some());
         match failure {
             Some(why) if !self.failing => {
-                let all = if lost < count { "all " } else { "" };
-                tracing::warn!("{signal} do not {all}reach {endpoint}: {why}; what is missed is counted")
+                let some = if lost < count { "some " } else { "" };
+                tracing::warn!(
+                    "cannot export {some}{signal} to {endpoint}: {why}; losses are counted in pflex.telemetry.lost"
+                )
             }
-            None if self.failing => tracing::info!("{signal} reach {endpoint} again"),
+            None if self.failing => tracing::info!("exporting {signal} to {endpoint} works again"),
             Some(_) | None => {}
         }
         self.failing = failed;

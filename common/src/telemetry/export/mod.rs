@@ -94,7 +94,7 @@ pub(super) struct Exporter {
 }
 
 impl Exporter {
-    /// Flushes and stops the exporter, waiting at most `most`. A hung thread ends with the process.
+    /// Flushes and stops the exporter, waiting at most `max`. A hung thread ends with the process.
     pub(super) fn end(self, most: Duration) {
         self.stop.cancel();
         let _ = self.ended.recv_timeout(most);

@@ -104,7 +104,7 @@ mod tests {
         /// For these tests.
         table TABLE of "test";
 
-        /// What did not fit.
+        /// Items dropped because the queue was full.
         DROPPED: Counter = "pflex.test.dropped", "{item}", [];
     }
 

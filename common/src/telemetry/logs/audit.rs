@@ -47,7 +47,9 @@ pub(super) fn has_remote_mdm() -> bool {
 pub(super) async fn report(filter: String, requested_by: String) {
     let Some(Reporter { kind, name, mdms }) = reporter().filter(|reporter| !reporter.mdms.is_empty()) else { return };
     let Ok(permit) = PENDING.try_acquire() else {
-        return tracing::warn!("the log filter change gets no event: {MAX_PENDING} reports wait for an MDM leader");
+        return tracing::warn!(
+            "log filter change not recorded as an event: {MAX_PENDING} reports are already waiting for an MDM leader"
+        );
     };
     let client = MdmClient::new(name.clone(), mdms);
     let request = ReportLogFilterRequest { kind: kind.into(), name, filter, requested_by };
@@ -59,9 +61,9 @@ pub(super) async fn report(filter: String, requested_by: String) {
         match reported.await {
             Ok(_) => {}
             Err(error) if error.code() == Some(Code::Unimplemented) => {
-                tracing::warn!("the log filter change gets no event: an MDM runs an older release");
+                tracing::warn!("log filter change not recorded as an event: an MDM runs an older release");
             }
-            Err(error) => tracing::warn!(%error, "the log filter change gets no event"),
+            Err(error) => tracing::warn!(%error, "log filter change not recorded as an event"),
         }
         drop(permit);
     });

@@ -10,10 +10,10 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::{Layer, layer::Context};
 
 crate::instruments! {
-    /// What logging says of itself.
+    /// Metrics of the logging subsystem.
     pub(super) table TABLE of "logs";
 
-    /// Log lines that were left out, because their place in the code had said as much as it may.
+    /// Log lines suppressed by the rate limit of their call site.
     SUPPRESSED: Counter = "pflex.log.suppressed", "{line}", ["code.file.path", "code.line.number"];
 }
 
@@ -64,7 +64,7 @@ impl<S: Subscriber> Layer<S> for Limit {
         for (Place { file, line }, lines) in left_out {
             tracing::warn!(
                 lines,
-                "{file}:{line} said more than {MOST} lines in {} s; the rest was left out",
+                "log lines suppressed: {file}:{line} logged more than {MOST} lines in {} s",
                 WINDOW.as_secs()
             );
         }

@@ -37,7 +37,7 @@ static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 #[derive(Debug, thiserror::Error)]
 pub enum FilterError {
     /// The filter does not parse.
-    #[error("`{filter}` is no filter of log lines, such as `debug` or `info,pflex_sds=debug`: {why}")]
+    #[error("invalid log filter `{filter}`: {why}; write one like `debug` or `info,pflex_sds=debug`")]
     Unreadable {
         /// The filter as given.
         filter: String,
@@ -45,7 +45,7 @@ pub enum FilterError {
         why: String,
     },
     /// This process uses a logger that pflex did not install.
-    #[error("the log of this process cannot be changed while it runs")]
+    #[error("the log filter of this process cannot be changed at run time")]
     Fixed,
 }
 
@@ -65,7 +65,7 @@ pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
         drop(FILTER.set(handle));
     }
     if let Some(refused) = refused {
-        tracing::warn!("PFLEX_LOG is not used: {refused}");
+        tracing::warn!("ignoring PFLEX_LOG: {refused}");
     }
 }
 
@@ -83,7 +83,7 @@ fn parse(filter: &str) -> Result<EnvFilter, FilterError> {
     for part in filter.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         // A bare word that is not a level would be taken as a module name, and would silence all other lines.
         if !part.contains(['=', '[', ':', '_']) && part.parse::<LevelFilter>().is_err() {
-            return Err(refused(format!("`{part}` is none of error, warn, info, debug, trace and off")));
+            return Err(refused(format!("`{part}` is not a log level (error, warn, info, debug, trace or off)")));
         }
     }
     EnvFilter::try_new(filter).map_err(|error| refused(error.to_string()))
@@ -103,7 +103,7 @@ fn set_filter(filter: &str, requested_by: &str) -> Result<String, FilterError> {
     let handle = FILTER.get().ok_or(FilterError::Fixed)?;
     let parsed = if filter.is_empty() { from_environment().0 } else { parse(filter)? };
     let said = parsed.to_string();
-    let announce = || tracing::warn!(filter = said, requested_by, "the log filter is changed");
+    let announce = || tracing::warn!(filter = said, requested_by, "log filter changed");
     // Log before the change if possible, because the new filter may be `off`.
     let is_logging = tracing::enabled!(tracing::Level::WARN);
     if is_logging {
@@ -127,7 +127,7 @@ mod tests {
         }
         for filter in ["warning", "inof", "info, loud"] {
             let refused = parse(filter).unwrap_err().to_string();
-            assert!(refused.contains("none of error, warn"), "{refused}");
+            assert!(refused.contains("is not a log level (error, warn"), "{refused}");
         }
     }
 }

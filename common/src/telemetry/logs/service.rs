@@ -53,7 +53,7 @@ impl Process for ThisProcess {
         // administrator.
         let is_open = !identity::is_required() && audit::has_remote_mdm();
         if filter.is_some() && !is_open && !is_mdm_or_owner(&peer) {
-            tracing::warn!("{caller} was refused a change of the log filter");
+            tracing::warn!("refused a log filter change by {caller}");
             let what = "only an MDM, or this process's user on its host, may change its log filter; use `pflex log-level` \
                         with the role operator";
             return Err(status::status(Reason::NotAllowed, what));

@@ -122,12 +122,12 @@ pub struct Table {
 ///
 /// ```
 /// pflex_common::instruments! {
-///     /// What an example measures.
+///     /// Metrics of an example component.
 ///     pub table EXAMPLE of "example";
 ///
-///     /// How long a request took, from its arrival to its answer.
+///     /// Request latency, from arrival to reply.
 ///     REQUEST_DURATION: Durations = "pflex.example.request.duration", "s", ["pflex.operation"];
-///     /// Requests that wait.
+///     /// Queued requests.
 ///     WAITING: UpDownCounter = "pflex.example.request.waiting", "{request}", [];
 /// }
 ///

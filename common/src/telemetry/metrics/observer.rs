@@ -36,7 +36,7 @@ impl fmt::Debug for Readings<'_> {
 
 /// A guard that keeps an observer's callback registered until it is dropped.
 #[derive(Debug)]
-#[must_use = "who is dropped is asked no more"]
+#[must_use = "dropping the guard unregisters the observer"]
 pub struct Observer(pub(super) ObserverId);
 
 /// Registers `read` to be called at each export and scrape, on the reader's thread. It must not block or take a

@@ -35,7 +35,7 @@ impl Format {
 pub fn render(snapshot: &Snapshot, resource: &[(String, String)], format: Format) -> String {
     let mut text = String::new();
     let written = write(&mut text, snapshot, resource, format);
-    written.expect("a String takes all that is written");
+    written.expect("writing to a string does not fail");
     text
 }
 
@@ -56,7 +56,7 @@ fn write(text: &mut String, snapshot: &Snapshot, resource: &[(String, String)], 
         Format::OpenMetrics => ("target", "info"),
         Format::Text => ("target_info", "gauge"),
     };
-    writeln!(text, "# TYPE {info} {info_type}\n# HELP {info} Which process this is.")?;
+    writeln!(text, "# TYPE {info} {info_type}\n# HELP {info} Identity of this process.")?;
     text.push_str("target_info");
     attributes(text, resource.iter().map(|(name, value)| (name.as_str(), value.as_str())), None)?;
     text.push_str(" 1\n");

@@ -65,7 +65,7 @@ struct Series {
 
 impl Registry {
     /// Creates an empty registry.
-    #[expect(clippy::new_without_default, reason = "there is one, and tests make theirs by name")]
+    #[expect(clippy::new_without_default, reason = "only the global registry and tests create one")]
     pub const fn new() -> Self {
         let inner = Inner { series: Vec::new(), sweep_at: FIRST_SWEEP, observers: BTreeMap::new(), next_observer: 0 };
         Self { inner: Mutex::new(inner), departed: Mutex::new(Departed::new()), shared: RwLock::new(BTreeMap::new()) }

@@ -190,7 +190,7 @@ fn both_texts_are_what_their_formats_say() {
     let text = |format| openmetrics::render(&registry.snapshot(), &resource, format);
     let open = text(Format::OpenMetrics);
     for part in [
-        "# TYPE target info\n# HELP target Which process this is.\ntarget_info{service_name=\"pflex-test\",app_kubernetes_io_name=\"a\",_1st=\"c\"} 1\n",
+        "# TYPE target info\n# HELP target Identity of this process.\ntarget_info{service_name=\"pflex-test\",app_kubernetes_io_name=\"a\",_1st=\"c\"} 1\n",
         "# TYPE pflex_test_full_ratio gauge\n# UNIT pflex_test_full_ratio ratio\n# HELP pflex_test_full_ratio How full it is.\npflex_test_full_ratio 0.25\n",
         "# TYPE pflex_test_refused counter\n# HELP pflex_test_refused Requests that were \\\"refused\\\".\npflex_test_refused_total{reason=\"a \\\"b\\\"\\\\\\n\"} 2\n",
         "# HELP pflex_test_request_duration_seconds How long a request took.\n",

@@ -51,7 +51,7 @@ impl Health {
             if self.is_well() { ("well", StatusCode::OK) } else { ("not well", StatusCode::SERVICE_UNAVAILABLE) };
         let process = resource::attributes().into_iter().map(|(name, value)| (name, value.into())).collect();
         let body = serde_json::to_string(&Body { status: word, process, checks: &self.checks });
-        let body = body.expect("texts and flags can be JSON") + "\n";
+        let body = body.expect("strings and booleans serialize as JSON") + "\n";
         Answer { status, content_type: "application/json", body }
     }
 }

@@ -77,7 +77,7 @@ impl Pages {
 
     async fn measured(&self, format: Format) -> Answer {
         let Ok(_place) = self.places.try_acquire() else {
-            return plain(StatusCode::SERVICE_UNAVAILABLE, "too many requests at a time");
+            return plain(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests");
         };
         // Rendering many series takes a while, and must not block the port's other requests.
         match tokio::task::spawn_blocking(move || metrics(format)).await {
@@ -136,9 +136,11 @@ fn plain(status: StatusCode, text: &str) -> Answer {
 
 fn refused(refusal: Refusal) -> Answer {
     match refusal {
-        Refusal::Unreadable => plain(StatusCode::BAD_REQUEST, "this is no HTTP request; gRPC needs HTTP/2"),
-        Refusal::TooLong => plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the head of the request is too long"),
-        Refusal::NoSuchPage => plain(StatusCode::NOT_FOUND, "there is /metrics and /health, and gRPC over HTTP/2"),
-        Refusal::NotGet => plain(StatusCode::METHOD_NOT_ALLOWED, "only GET"),
+        Refusal::Unreadable => plain(StatusCode::BAD_REQUEST, "malformed HTTP request; gRPC needs HTTP/2"),
+        Refusal::TooLong => plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the request headers are too large"),
+        Refusal::NoSuchPage => {
+            plain(StatusCode::NOT_FOUND, "not found; this port serves /metrics, /health, and gRPC over HTTP/2")
+        }
+        Refusal::NotGet => plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed"),
     }
 }

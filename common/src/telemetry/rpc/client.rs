@@ -44,7 +44,7 @@ where
         let answer = self.0.call(request);
         Box::pin(async move {
             let answer = answer.await;
-            let unreached = || (Code::Unavailable, "the server was not reached".to_owned());
+            let unreached = || (Code::Unavailable, "the server is unreachable".to_owned());
             let (code, says) = answer.as_ref().map_or_else(|_| unreached(), |answer| status(answer.headers()));
             of(&CALLED, &method, code).record(span.elapsed());
             let failure = (code != Code::Ok).then_some(says);

@@ -17,12 +17,12 @@ pub use server::{Answering, ServerLayer};
 use super::{metrics::Durations, trace::Context};
 
 crate::instruments! {
-    /// What gRPC says of itself.
+    /// Metrics of gRPC calls.
     pub(super) table TABLE of "gRPC";
 
-    /// How long requests took that this process answered.
+    /// Duration of the gRPC calls that this process served.
     SERVED: Durations = "rpc.server.call.duration", "s", ["rpc.system.name", "rpc.method", "rpc.response.status_code"];
-    /// How long requests took that this process sent. One that is sent to several servers in turn counts several times.
+    /// Duration of the gRPC calls that this process made. Each attempt of a retried call counts separately.
     CALLED: Durations = "rpc.client.call.duration", "s", ["rpc.system.name", "rpc.method", "rpc.response.status_code"];
 }
 

@@ -12,6 +12,7 @@ use tonic::{
 use tower_layer::Layer;
 
 use super::{SERVED, attributes, context, method, of, status};
+use crate::display::format_duration;
 use crate::telemetry::trace::Started;
 
 /// Measures all services of a port: `Server::builder().layer(ServerLayer::default())`.
@@ -19,7 +20,7 @@ use crate::telemetry::trace::Started;
 pub struct ServerLayer(Option<Duration>);
 
 impl ServerLayer {
-    /// Returns a layer that also fails a request with `DEADLINE_EXCEEDED` if its response has not begun within `most`.
+    /// Returns a layer that also fails a request with `DEADLINE_EXCEEDED` if its response has not begun within `max`.
     /// With tonic's own `timeout`, both sides would see a cancellation by the caller instead.
     pub const fn within(most: Duration) -> Self {
         Self(Some(most))
@@ -60,11 +61,11 @@ where
             let answer = match most {
                 None => answer.await,
                 Some(most) => tokio::time::timeout(most, answer).await.unwrap_or_else(|_| {
-                    let why = format!("it was not answered within the {} s that this server gives it", most.as_secs());
+                    let why = format!("the request exceeded this server's timeout of {}", format_duration(most));
                     Ok(Status::deadline_exceeded(why).into_http())
                 }),
             };
-            let lost = || (Code::Internal, "no answer was made".to_owned());
+            let lost = || (Code::Internal, "the service produced no response".to_owned());
             call.end(answer.as_ref().map_or_else(|_| lost(), |answer| status(answer.headers())));
             answer
         })
@@ -86,7 +87,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let given_up = || (Code::Cancelled, "the caller did not wait for the answer".to_owned());
+        let given_up = || (Code::Cancelled, "the caller cancelled the request".to_owned());
         let (code, says) = self.ended.take().unwrap_or_else(given_up);
         of(&SERVED, &self.method, code).record(self.span.elapsed());
         let failure = is_failure(code).then_some(says);

@@ -26,7 +26,7 @@ pub struct TraceId(u128);
 
 /// The error for text that is not a valid `traceparent`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this is no `traceparent`")]
+#[error("invalid `traceparent`")]
 pub struct ParseContextError;
 
 impl Context {

@@ -20,7 +20,7 @@ storageClassName: {{ . | quote }}
 {{- end }}
 {{- end }}
 
-{{/* What the container that joins and the daemon's have alike. Takes (list $ ROLE). */}}
+{{/* Fields shared by the join container and the daemon container. Takes (list $ ROLE). */}}
 {{- define "pflex.container" -}}
 {{- $top := first . }}
 {{- $role := last . }}

@@ -13,9 +13,10 @@ metadata:
 spec:
   serviceName: {{ $.Release.Name }}-{{ $role }}
   replicas: {{ $own.replicas }}
-  # After a power cut no MDM is ready before a majority runs.
+  # After a power loss no MDM is ready until a majority is running.
   podManagementPolicy: Parallel
-  # A server is ready before its copies are in sync, and a client's restart interrupts applications: the operator picks the moment.
+  # The operator restarts these pods: a server is ready before its replicas are in sync, and restarting a client
+  # interrupts applications.
   updateStrategy: { type: {{ has $role (list "sds" "sdc") | ternary "OnDelete" "RollingUpdate" }} }
   minReadySeconds: 10
   selector:

@@ -75,5 +75,5 @@ impl Api {
 
 /// Why a shrink is refused.
 pub(super) fn data_beyond(at: u64) -> String {
-    format!("it has data beyond the new size, at byte {at}; trim that, or give --discard-data")
+    format!("it has data beyond the new size, at byte {at}; trim that range first, or pass --discard-data")
 }

@@ -124,7 +124,7 @@ async fn carry_out(api: &Api, body: Body) {
         None => propose(api, body.clone()).await,
     };
     let Some(refusal) = refusal else { return };
-    tracing::debug!(?body, %refusal, "a step of a cut or a move was refused");
+    tracing::debug!(?body, %refusal, "a step of a snapshot barrier or volume move was rejected");
     match body {
         Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
             let (id, now) = (AttemptId { cut: CutId(cut_id), attempt }, api.log_time());
@@ -147,7 +147,7 @@ async fn carry_out(api: &Api, body: Body) {
 async fn end_tick(api: &Api, cut: CutId, end: Body) -> Option<proto::Error> {
     let _exclusive = api.schedules().lock().await;
     if api.look(|state| state.cut(cut).is_some_and(|cut| retention::cut_deletes_too_much(state, cut))) {
-        let why = "its schedule or an older snapshot was changed meanwhile; it will be taken again".to_owned();
+        let why = "its schedule or an older snapshot changed while it was being taken; it will be retried".to_owned();
         return propose(api, Body::AbandonCut(proto::AbandonCut { cut_id: cut.0, why })).await;
     }
     propose(api, end).await

@@ -1,7 +1,7 @@
 //! The leader's side of snapshot barriers and volume moves: one stream per server, and the reports received on it.
 //!
-//! The `driver` task acts on open barriers and moves; `upkeep::cuts` makes the decisions. Usage counts go to
-//! `liveness`. All of this is soft state of one leader term: a server resends everything on a new stream.
+//! The `driver` task acts on open barriers and moves; `reconciler::snapshot::barrier` makes the decisions. Usage counts
+//! go to `liveness`. All of this is soft state of one leader term: a server resends everything on a new stream.
 //!
 //! **Lock order:** the replicated state first, then the lock of [`Servers`].
 
@@ -70,12 +70,13 @@ impl CutsService for Api {
         let term = self.leading()?;
         let mut reports = request.into_inner();
         let Some(Report::Hello(hello)) = reports.message().await?.and_then(|first| first.report) else {
-            return Err(status::status(Reason::Invalid, "the stream of cuts begins with a hello"));
+            return Err(status::status(Reason::Invalid, "the snapshot barrier stream must begin with a hello message"));
         };
         self.speaks_for_itself(Part::Sds, hello.sds_id)?;
         let sds = SdsId(hello.sds_id);
-        let process = ProcessId::from_slice(&hello.process_id)
-            .map_err(|why| status::status(Reason::Invalid, format!("sds {sds}: its process id: {why}")))?;
+        let process = ProcessId::from_slice(&hello.process_id).map_err(|why| {
+            status::status(Reason::Invalid, format!("server #{sds} sent an invalid process id: {why}"))
+        })?;
         let (orders, receiver) = mpsc::channel(MAX_ORDERS);
         self.as_registered(sds, process, |state, known| known.connect(state, sds, process, orders.clone()))?;
         let api = self.clone();
@@ -124,7 +125,8 @@ impl Api {
     ) -> Result<(), Status> {
         self.look(|state| {
             if !state.sds(sds).is_some_and(|row| row.runs(process)) {
-                let what = format!("sds {sds}: this process is not the one that registered last; register first");
+                let what =
+                    format!("server #{sds}: this process is not the most recently registered one; register first");
                 return Err(status::status(Reason::StaleEpoch, what));
             }
             hear(state, &mut self.servers().known());

@@ -188,8 +188,9 @@ impl MapFeed {
         let ring = self.ring();
         ring.after(revision, most).ok_or_else(|| {
             let oldest = ring.complete_after;
-            let what = format!("the updates after revision {revision} are gone, the oldest held here is {oldest}");
-            status::compacted(format!("{what}; list again, from revision 0"), oldest)
+            let what =
+                format!("the map updates after revision {revision} are no longer available (the oldest is {oldest})");
+            status::compacted(format!("{what}; watch again from revision 0"), oldest)
         })
     }
 

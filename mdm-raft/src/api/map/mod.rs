@@ -1,13 +1,14 @@
 //! Watching the cluster map: a full map, or the updates since a revision, and then every update in order.
 //!
 //! `feed` encodes committed changes once for all watchers and keeps the latest in a ring; `watcher` sends them to one
-//! client; `reply` writes the pre-encoded bytes. A change costs one copy of its bytes per watcher, and a watcher that
-//! stops reading holds only its few queued replies.
+//! client; `grpc_service` writes the pre-encoded bytes. A change costs one copy of its bytes per watcher, and a watcher
+//! that stops reading holds only its few queued replies.
 
 mod feed;
 mod reply;
 mod watcher;
 
+use pflex_common::display::format_duration;
 use pflex_proto::{
     ids::Revision,
     pb::WatchRequest,
@@ -45,7 +46,8 @@ impl Api {
         let (at, ()) = self.group().read_stale(|_| ());
         if from > at {
             // S18: a client's map never goes back to an older revision.
-            let what = format!("this member is at revision {at}, the watcher has seen {from}; ask another member");
+            let what =
+                format!("this MDM is behind: it is at revision {at} and the watcher has seen {from}; try another MDM");
             return Err(status::status(Reason::Behind, what));
         }
         if from != Revision(0) {
@@ -53,7 +55,10 @@ impl Api {
             self.feed().after(from, 0)?;
         }
         let Some(place) = self.feed().take_place() else {
-            return Err(status::overloaded("this member has as many watchers as it takes; ask another one", RETRY_MS));
+            return Err(status::overloaded(
+                "this MDM has reached its limit of map watchers; try another MDM",
+                RETRY_MS,
+            ));
         };
         let (sender, replies) = reply::channel();
         tokio::spawn(Watcher::new(sender, self.clone(), from, is_server, place).run());
@@ -63,16 +68,17 @@ impl Api {
     /// Fails if this MDM's map may be stale because it has lost contact to the quorum or was removed.
     fn shows_the_present(&self) -> Result<(), Status> {
         if self.group().standing() == Standing::Removed {
-            let what = "this MDM was removed from the cluster; ask another one";
+            let what = "this MDM was removed from the cluster; try another MDM";
             return Err(status::status(Reason::Removed, what));
         }
         let silence = self.group().silence();
         if silence <= MAX_SILENCE {
             return Ok(());
         }
-        let seconds = silence.as_secs();
-        let what =
-            format!("this member has known of no quorum for {seconds} s, its map may be old; ask another member");
+        let elapsed = format_duration(silence);
+        let what = format!(
+            "this MDM has had no contact with a quorum for {elapsed}, so its map may be outdated; try another MDM"
+        );
         Err(status::status(Reason::NoQuorum, what))
     }
 }

@@ -91,7 +91,7 @@ impl Watcher {
                 () = shutdown.cancelled() => {
                     // Send the member list last, so that the client knows which MDMs remain.
                     drop(self.sender.queue.try_send(self.progress(&members.get_and_update())));
-                    let what = "this MDM is shutting down; go on with another one";
+                    let what = "this MDM is shutting down; resume the watch on another MDM";
                     return Err(Some(Status::unavailable(what)));
                 }
             }
@@ -160,7 +160,7 @@ impl Watcher {
                 Ok(sent) => sent.map_err(|_| None),
                 Err(_) => {
                     let seconds = STALLED.as_secs();
-                    let what = format!("the watcher took nothing for {seconds} s; it can go on from the revision it has");
+                    let what = format!("map watch closed: nothing was read for {seconds} s; resume the watch");
                     Err(Some(status::overloaded(what, RETRY_MS)))
                 }
             },

@@ -1,5 +1,5 @@
 //! Snapshot schedules in the API: changing and listing them, and reporting those that fail. `driver` runs them, and
-//! `upkeep::schedules` decides.
+//! `reconciler::snapshot::schedules` decides.
 //!
 //! **Invariant:** whoever decides which snapshots a schedule deletes, or changes what that depends on (its retention, its ledger, the
 //! name of a snapshot), holds [`Schedules::lock`] until the command is applied.
@@ -150,9 +150,9 @@ pub(super) fn explain(state: &State, words: &str) -> Option<pb::Explanation> {
     let name = words.trim();
     let policy = state.policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
     let what = match state.followers(policy.id).count() {
-        0 => "no volume is on it; `pflex schedule assign` adds one".to_owned(),
-        1 => "1 volume is on it".to_owned(),
-        volumes => format!("{volumes} volumes are on it"),
+        0 => "no volume is assigned; add one with `pflex schedule assign`".to_owned(),
+        1 => "1 volume is assigned".to_owned(),
+        volumes => format!("{volumes} volumes are assigned"),
     };
     let causes = vec![pb::Cause { what, ..pb::Cause::default() }];
     Some(pb::Explanation { object: format!("schedule {}", policy.name), state: "ok".to_owned(), causes })

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::size::format_size;
+use pflex_common::{display::format_duration, size::format_size};
 use pflex_proto::{
     ids::{MdmId, SdsId, VolumeId},
     pb,
@@ -77,9 +77,9 @@ impl Detector {
                 Kind::Sdc | Kind::Mdm | Kind::Mgmt => "it misses new mappings, sizes and primaries",
             };
             let why = format!(
-                "its cluster map has lagged for {} s (revision {revision} of {}), so {effect}; check its log and its \
-                 network path to the MDMs, or restart it",
-                lag.as_secs(),
+                "its cluster map has lagged for {} (revision {revision} of {}), so {effect}; check its log and \
+                     its network path to the MDMs, or restart it",
+                whole_seconds(lag),
                 sample.map_revision
             );
             Some(Stall::warning("map", state.component_label(component)?, why))
@@ -91,9 +91,9 @@ impl Detector {
         let behind = self.logs.observe(now, sample.last_log, sample.members.iter().copied());
         let stall = |(id, index, lag): (MdmId, u64, Duration)| {
             let why = format!(
-                "its Raft log has lagged for {} s (entry {index} of {}), so it does not count towards the quorum; check \
-                 its disk and its network path to the leader",
-                lag.as_secs(),
+                "its Raft log has lagged for {} (entry {index} of {}), so it does not count towards the \
+                     quorum; check its disk and its network path to the leader",
+                whole_seconds(lag),
                 sample.last_log
             );
             Stall { related: vec![format!("mdm mdm{id}")], ..Stall::warning(LOG, format!("mdm {id}"), why) }
@@ -105,11 +105,16 @@ impl Detector {
         let idle = self.jobs.observe(now, sample.jobs.iter().map(|(key, job)| (*key, job.counters)));
         let stall = |(key, idle): (JobKey, Duration)| {
             let JobSample { object, name, hint, .. } = sample.jobs.get(&key)?;
-            let why = format!("its {name} has made no progress for {} min: {hint}", idle.as_secs() / 60);
+            let why = format!("its {name} has made no progress for {}: {hint}", whole_seconds(idle));
             Some(Stall::warning("job", object.clone(), why))
         };
         idle.into_iter().filter(|(_, idle)| *idle >= sample.timeout * JOB_TIMEOUTS).filter_map(stall).collect()
     }
+}
+
+/// Formats a duration without fractions of a second, which are below the sampling interval.
+fn whole_seconds(duration: Duration) -> String {
+    format_duration(Duration::from_secs(duration.as_secs()))
 }
 
 fn black_hole(state: &State, sds: SdsId) -> Option<Stall> {
@@ -132,10 +137,10 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
     let label = |io: &pb::WaitingIo| Some(format!("volume {}", state.volume(VolumeId(io.volume_id))?.name));
     let related: Vec<String> = overdue.iter().filter_map(|io| label(io)).collect();
     let oldest = overdue.into_iter().max_by_key(|io| io.for_ms)?;
-    let (volume, seconds) = (label(oldest)?, oldest.for_ms / 1_000);
-    let others = if related.len() > 1 { format!(" ({} volumes wait in all)", related.len()) } else { String::new() };
+    let (volume, waited) = (label(oldest)?, whole_seconds(Duration::from_millis(oldest.for_ms)));
+    let others = if related.len() > 1 { format!(" ({} volumes are affected)", related.len()) } else { String::new() };
     let why =
-        format!("a request to {volume} has waited for {seconds} s{others}: {}; see `pflex why {volume}`", oldest.why);
+        format!("a request to {volume} has waited for {waited}{others}: {}; see `pflex why {volume}`", oldest.why);
     Some(Stall { related, ..Stall::warning("IO", state.component_label(client)?, why) })
 }
 
@@ -175,7 +180,7 @@ mod tests {
         assert!(findings(&mut detector, Duration::ZERO, &at(7)).is_empty());
         assert!(findings(&mut detector, TIMEOUT * 9, &at(7)).is_empty());
         let named = findings(&mut detector, TIMEOUT * 10, &at(7));
-        assert_eq!(named, ["pool p: its scrub has made no progress for 5 min: a hint"]);
+        assert_eq!(named, ["pool p: its scrub has made no progress for 5m: a hint"]);
         assert!(findings(&mut detector, TIMEOUT * 11, &at(8)).is_empty());
     }
 

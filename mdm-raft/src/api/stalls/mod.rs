@@ -119,6 +119,6 @@ fn log_changes(before: &[Stall], after: &[Stall]) {
         tracing::warn!("{}: {}", stall.object, stall.why);
     }
     for stall in before.iter().filter(|stall| lacks(after, stall)) {
-        tracing::info!("{}: the {} warning has ended", stall.object, stall.kind);
+        tracing::info!("{}: the {} warning has cleared", stall.object, stall.kind);
     }
 }

@@ -82,7 +82,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         let (key @ (volume, sdc), holder) = parse(request.into_inner());
         self.leading_and_caught_up()?;
         if self.look(|state| state.mapping(volume, sdc).is_none()) {
-            return Err(status::status(Reason::NotFound, format!("volume {volume}: it is not mapped to sdc {sdc}")));
+            return Err(status::status(Reason::NotFound, format!("volume {volume} is not mapped to client {sdc}")));
         }
         self.renew_holder(key, holder);
         Ok(Response::new(pb::RenewMappingReply {}))

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_common::display::format_duration;
 use pflex_proto::ids::{DeviceId, Incarnation, KeyId, ProcessId, Revision, SdsId};
 
 use super::{
@@ -378,7 +379,7 @@ impl Entry {
             return Some(Verdict::Lost { sds, process, proven: self.proven_dead(now, thresholds), why });
         }
         if row.awaited && self.proven_dead(now, thresholds) {
-            let why = "its process has ended, and with it what it had in memory only".to_owned();
+            let why = "its process exited, and writes that were only in its memory are lost".to_owned();
             return Some(Verdict::Lost { sds, process, proven: true, why });
         }
         if self.stream.is_none() || self.silent(now, thresholds) {
@@ -427,9 +428,9 @@ impl Entry {
     /// Returns why the whole SDS is down, or `None` if it is not.
     fn lost(&self, now: Instant, thresholds: &Thresholds) -> Option<String> {
         if self.proven_dead(now, thresholds) {
-            Some("its connections closed and its control port refuses new ones".to_owned())
+            Some("connection refused".to_owned())
         } else if self.silent(now, thresholds) {
-            Some(format!("silent for {} ms", thresholds.silence.as_millis()))
+            Some(format!("no heartbeat for {}", format_duration(thresholds.silence)))
         } else {
             None
         }

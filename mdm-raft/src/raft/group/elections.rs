@@ -1,5 +1,5 @@
 //! Decides when this member may start elections: not after its removal from the Raft group, and not during the rollback
-//! check after startup, while it may lack entries that it acknowledged (`network::returning`).
+//! check after startup, while it may lack entries that it acknowledged (`network::rollback_check`).
 
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,8 @@ impl Elections {
             let removed_at = told.get_and_update();
             match removed_at {
                 Some(at) if !removed => tracing::warn!(
-                    "this MDM was removed from the cluster (log entry {}); it asks for no votes any more and can be stopped",
+                    "this MDM was removed from the cluster (log entry {}); it no longer starts elections and \
+                         can be stopped",
                     at.index
                 ),
                 None if removed => tracing::info!("this MDM belongs to the cluster again"),
@@ -103,15 +104,16 @@ impl Elections {
         // A member that has just joined has no log yet, which is not an error.
         if self.asked.is_none() && seen.last_log_index.is_some() {
             tracing::error!(
-                "the files of this MDM are older than the cluster: they end with log entry {}, and others followed the cluster to \
-                 {committed}. While another MDM may have the rest it neither leads nor votes for one that has not",
+                "this MDM's files are older than the cluster: its log ends at entry {}, but the cluster \
+                     reached {committed}; while another MDM may have the missing entries, this one will not lead or \
+                     vote for an MDM without them",
                 seen.last_log_index.unwrap_or(0)
             );
         }
         self.asked = Some(now);
         let hope = self.another_may_have(&seen, committed).await;
         if !hope {
-            tracing::error!("no MDM has log entry {committed}: the files of all are older than the cluster");
+            tracing::error!("the files of all MDMs are older than the cluster: none has log entry {committed}");
             self.returning.end();
         }
         hope

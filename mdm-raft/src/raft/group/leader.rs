@@ -101,7 +101,10 @@ pub(super) fn watch(
                 sender.send_modify(|current| *current = LeaderView { leader: None, leading: false, ..*current });
                 let end = pick(&all, |seen| seen.running_state.clone());
                 if !stop.is_cancelled() {
-                    fatal.call(&format!("raft ended: {}", end.err().map_or("no reason".into(), |end| end.to_string())));
+                    fatal.call(&format!(
+                        "Raft stopped unexpectedly: {}",
+                        end.err().map_or("cause unknown".into(), |end| end.to_string())
+                    ));
                 }
                 return;
             }

@@ -28,7 +28,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MembershipError {
     /// This member is not the leader; retry at the leader.
-    #[error("this MDM does not lead (term {term})")]
+    #[error("this MDM is not the leader (term {term})")]
     NotLeader {
         /// The leader, if known.
         leader: Option<LeaderInfo>,
@@ -36,7 +36,7 @@ pub enum MembershipError {
         term: u64,
     },
     /// An earlier change, possibly of an earlier leader, is not committed yet; retry shortly.
-    #[error("an earlier change of the membership is not committed yet")]
+    #[error("an earlier membership change is not committed yet")]
     Busy,
     /// The change is invalid, at least in the current state.
     #[error("the membership was not changed: {reason}")]
@@ -300,7 +300,7 @@ impl Drop for Changing<'_> {
 
 async fn within<T>(deadline: Duration, change: impl Future<Output = T>) -> Result<T, MembershipError> {
     let done = tokio::time::timeout(deadline, change).await;
-    done.map_err(|_| MembershipError::Unknown { reason: format!("not done within {} s", deadline.as_secs()) })
+    done.map_err(|_| MembershipError::Unknown { reason: format!("timed out after {} s", deadline.as_secs()) })
 }
 
 fn ended(fatal: &Fatal<TypeConfig>) -> MembershipError {

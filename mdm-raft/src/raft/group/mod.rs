@@ -196,8 +196,8 @@ impl Group {
         self.0.shared.generation()
     }
 
-    /// Whether the rollback check after startup is still running (`network::returning`). While it is, pass callers'
-    /// revisions to [`hear`](Self::hear), which reveals whether this member's files are stale.
+    /// Whether the rollback check after startup is still running (`network::rollback_check`). While it is, pass
+    /// callers' revisions to [`hear`](Self::hear), which reveals whether this member's files are stale.
     pub fn returns(&self) -> bool {
         !self.0.returning.is_over()
     }

@@ -27,8 +27,9 @@ use crate::raft::{
 };
 
 /// One thread suffices: the flush thread does the disk waits, and long work uses `block_in_place`
-/// (`state_store::machine`). With two threads, the steps of a write wake each other across threads, which costs 50 %
-/// more context switches and a sixth more CPU for a single write. `network::stream` relies on there being one thread.
+/// (`state_store::state_machine`). With two threads, the steps of a write wake each other across threads, which costs
+/// 50 % more context switches and a sixth more CPU for a single write. `network::append_stream` relies on there being
+/// one thread.
 const RAFT_THREADS: usize = 1;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// openraft has at most one append, one vote and one leadership transfer in flight per peer.
@@ -56,7 +57,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// Settings that contradict one another.
-    #[error("the Raft settings contradict one another")]
+    #[error("the Raft settings are inconsistent")]
     Config(#[from] openraft::ConfigError),
     /// The Raft runtime could not be created.
     #[error("cannot start the Raft threads")]
@@ -86,7 +87,7 @@ pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
         identity::read(dir)?.is_none() && ["raft.db", "CURRENT_STATE"].iter().any(|part| dir.join(part).exists());
     if without_header {
         // This may be the store of a member whose `STORE` file was lost.
-        let what = "it holds a store whose STORE file is gone".to_owned();
+        let what = "it holds a store, but the STORE file is missing".to_owned();
         return Err(StoreError::Damaged { path: dir.into(), what });
     }
     Ok(())

@@ -6,6 +6,7 @@ use openraft::errors::{ClientWriteError, ForwardToLeader};
 
 use pflex_common::{
     clock::wall_ms,
+    size::format_size,
     telemetry::trace::{Context, Kind, Started},
 };
 
@@ -26,7 +27,7 @@ pub const PROPOSALS: usize = 4_096;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
     /// Not appended: this member is not the leader.
-    #[error("this MDM does not lead (term {term})")]
+    #[error("this MDM is not the leader (term {term})")]
     NotLeader {
         /// The leader, if known.
         leader: Option<LeaderInfo>,
@@ -34,10 +35,10 @@ pub enum ProposeError {
         term: u64,
     },
     /// Not appended: too many proposals are in flight.
-    #[error("as many proposals as this MDM takes are in flight; retry later")]
+    #[error("this MDM is overloaded (too many changes in flight); retry later")]
     Busy,
     /// Not appended: the command does not fit into a message between members.
-    #[error("the command has {bytes} bytes, more than {COMMAND_BYTES}")]
+    #[error("the command of {} exceeds the {} limit", format_size(*bytes as u64), format_size(COMMAND_BYTES as u64))]
     TooLarge {
         /// The command's encoded size.
         bytes: usize,

@@ -15,7 +15,7 @@ use crate::state::State;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
     /// This member is not the leader; retry at the leader.
-    #[error("this MDM does not lead (term {term})")]
+    #[error("this MDM is not the leader (term {term})")]
     NotLeader {
         /// The leader, if known.
         leader: Option<LeaderInfo>,
@@ -42,7 +42,7 @@ impl Group {
         let timeout = self.0.config.read_timeout;
         let unconfirmed = |reason: String| ReadError::Unconfirmed { reason };
         let confirmed = tokio::time::timeout(timeout, self.0.raft.get_read_linearizer(ReadPolicy::ReadIndex)).await;
-        let linearizer = match confirmed.map_err(|_| unconfirmed("no answer in time".into()))? {
+        let linearizer = match confirmed.map_err(|_| unconfirmed("timed out".into()))? {
             Ok(linearizer) => linearizer,
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 let (leader, term) = self.forward(forward);
@@ -52,7 +52,7 @@ impl Group {
         };
         match linearizer.try_await_ready(&self.0.raft, Some(timeout)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(behind)) => Err(unconfirmed(format!("the state lags: {behind}"))),
+            Ok(Err(behind)) => Err(unconfirmed(format!("the applied state is behind: {behind}"))),
             Err(fatal) => Err(unconfirmed(fatal.to_string())),
         }
     }

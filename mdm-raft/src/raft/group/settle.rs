@@ -11,6 +11,7 @@ use std::{
 };
 
 use openraft::Raft;
+use pflex_common::display::format_duration;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -50,12 +51,12 @@ pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, 
             seen = look(&group, seen, Instant::now());
             let Some((_, since)) = seen.filter(|(_, since)| since.elapsed() >= LEFT_ALONE) else { continue };
             tracing::warn!(
-                "a change of the voters was left half done {} ms ago or earlier; finishing it",
-                since.elapsed().as_millis()
+                "finishing a membership change that has been incomplete for at least {}",
+                format_duration(since.elapsed())
             );
             match group.settle().await {
-                Ok(()) => tracing::info!(voters = ?group.status().voters, "the change of the voters is finished"),
-                Err(error) => tracing::warn!("the change of the voters is still half done: {error}"),
+                Ok(()) => tracing::info!(voters = ?group.status().voters, "the membership change is finished"),
+                Err(error) => tracing::warn!("cannot finish the membership change: {error}"),
             }
             seen = None;
         }

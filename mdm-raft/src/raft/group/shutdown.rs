@@ -37,8 +37,8 @@ impl Group {
         }
         match tokio::time::timeout(RUNTIME_END, self.0.raft.shutdown()).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!("raft did not end well: {error}"),
-            Err(_) => tracing::error!("raft did not end within {} s", RUNTIME_END.as_secs()),
+            Ok(Err(error)) => tracing::error!("Raft did not shut down cleanly: {error}"),
+            Err(_) => tracing::error!("Raft did not shut down within {} s", RUNTIME_END.as_secs()),
         }
         if let Some(runtime) = take(&self.0.runtime) {
             // Waits, so that the databases are closed when this returns.
@@ -53,7 +53,7 @@ impl Group {
             return;
         }
         let Some(successor) = self.successor() else { return };
-        tracing::info!(%successor, "handing leadership over before shutdown");
+        tracing::info!(%successor, "transferring leadership before shutdown");
         if self.transfer_leader(successor).await.is_ok() {
             // Wait until the new leader is known here, so that clients can be redirected to it.
             let taken = leader.wait_for(|view| !view.leading && view.leader.is_some());

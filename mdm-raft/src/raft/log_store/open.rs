@@ -68,7 +68,7 @@ fn column_options() -> Options {
 
 pub(super) fn database(path: &Path, create: bool) -> Result<Database, StoreError> {
     if !create && !path.join("CURRENT").exists() {
-        return Err(StoreError::Damaged { path: path.into(), what: "the database is gone".into() });
+        return Err(StoreError::Damaged { path: path.into(), what: "the database is missing".into() });
     }
     if !create {
         wal::mend(path, |copy| {
@@ -122,7 +122,7 @@ pub(super) fn check_header(db: &Database, path: &Path, dir: &Path, mine: StoreId
     if header.format > FORMAT {
         return Err(StoreError::NewerFormat { path: path.into(), found: header.format, known: FORMAT });
     }
-    let uuid = |error: pflex_proto::ids::BadUuid| damaged(format!("its header: {error}"));
+    let uuid = |error: pflex_proto::ids::BadUuid| damaged(format!("invalid header: {error}"));
     let dir = dir.to_path_buf();
     let cluster = ClusterId::from_slice(&header.cluster).map_err(uuid)?;
     if cluster != mine.cluster {
@@ -155,7 +155,8 @@ pub(super) fn read_all(db: &Database, path: &Path) -> Result<Cached, StoreError>
     let mut expected = purged.map(|id| id.index + 1);
     for item in db.iterator_cf(&log, IteratorMode::Start) {
         let (key, value) = item.map_err(StoreError::database("read", path))?;
-        let index = u64::from_be_bytes(key.as_ref().try_into().map_err(|_| damaged("a key is not an index".into()))?);
+        let index =
+            u64::from_be_bytes(key.as_ref().try_into().map_err(|_| damaged("a key is not a valid log index".into()))?);
         if let Some(expected) = expected
             && index != expected
         {

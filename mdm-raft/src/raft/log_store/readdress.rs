@@ -1,4 +1,4 @@
-//! Rewrites member addresses in the log of a stopped member (`raft::stopped`).
+//! Rewrites member addresses in the log of a stopped member (`raft::offline_store`).
 
 use openraft::EntryPayload;
 use rocksdb::WriteBatch;

@@ -46,7 +46,7 @@ impl Reclaimer {
         self.cut_with(end, move |end| {
             // Only warn: if the disk is failing, the next append fails too and stops the process.
             if let Err(error) = reclaim(&db, end) {
-                tracing::warn!("cannot give back the disk space of the log: {error}");
+                tracing::warn!("cannot reclaim the disk space of purged log entries: {error}");
             }
         });
     }

@@ -97,7 +97,7 @@ impl PeerFactory {
         let parsed: Endpoint = address.parse().map_err(|error: ParseEndpointError| error.to_string())?;
         let endpoint = parsed
             .http()
-            .map_err(|error| format!("{address} is no address: {error}"))?
+            .map_err(|error| format!("{address} is not a valid address: {error}"))?
             .connect_timeout(CONNECT_DEADLINE)
             .tcp_nodelay(true)
             // Keepalives detect a vanished peer, even on an idle connection.
@@ -179,7 +179,7 @@ impl Peer {
     }
 
     pub(super) fn cut() -> RPCError<TypeConfig> {
-        RPCError::Unreachable(Unreachable::from_string("the links of this member are cut"))
+        RPCError::Unreachable(Unreachable::from_string("this member is partitioned by fault injection"))
     }
 
     pub(super) fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RPCError<TypeConfig> {

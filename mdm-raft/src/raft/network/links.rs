@@ -63,7 +63,7 @@ impl Links {
     /// Hook that is called after each installation step. Returns the injected error, if any.
     pub(in crate::raft) fn installed(&self, step: u32) -> io::Result<()> {
         if self.0.install_fails_at.load(Ordering::Relaxed) == step {
-            return Err(io::Error::other(format!("made to fail after step {step}")));
+            return Err(io::Error::other(format!("injected failure after step {step}")));
         }
         Ok(())
     }

@@ -2,8 +2,8 @@
 //!
 //! Each request names the cluster, and the member id and store uuid of both ends. The server refuses a request that is
 //! addressed to another store, or whose sender's store differs from the one in the membership (S18). Every call has a
-//! deadline. Replication is one long-lived stream with a deadline for each response (`stream`). Heartbeats, replication
-//! and snapshots use separate connections, so that a large message never delays a small one.
+//! deadline. Replication is one long-lived stream with a deadline for each response (`append_stream`). Heartbeats,
+//! replication and snapshots use separate connections, so that a large message never delays a small one.
 
 mod client;
 pub(in crate::raft) mod heard;

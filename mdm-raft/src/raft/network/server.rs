@@ -77,29 +77,37 @@ impl Gate {
     /// Refuses a request whose sender or recipient is not the expected member and store (S18).
     fn check(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         if self.links.are_cut() {
-            return Err(Status::unavailable("the links of this member are cut"));
+            return Err(Status::unavailable("this member is partitioned by fault injection"));
         }
         let refuse = |what: String| Err(Status::failed_precondition(what));
-        let ends = ends.ok_or_else(|| Status::invalid_argument("the request does not say between whom"))?;
+        let ends =
+            ends.ok_or_else(|| Status::invalid_argument("the request does not name its sender and recipient"))?;
         let mine = &self.identity;
         if let Some(caller) = self.caller.filter(|caller| caller.part != Part::Mdm || caller.id != ends.from) {
-            return refuse(format!("the caller says that it is MDM {}, and its certificate is {caller}", ends.from));
+            return refuse(format!("the caller claims to be MDM {}, but its certificate is for {caller}", ends.from));
         }
         if ends.cluster != mine.cluster.as_bytes() {
-            return refuse(format!("this is MDM {} of cluster {}, not of the caller's", mine.node, mine.cluster));
+            return refuse(format!(
+                "this is MDM {} of cluster {}, but the caller belongs to another cluster",
+                mine.node, mine.cluster
+            ));
         }
         if ends.to != mine.node.get() {
             return refuse(format!("this is MDM {}, not MDM {}", mine.node, ends.to));
         }
         if ends.to_store != mine.store.as_bytes() {
-            return refuse(format!("MDM {} has store {}, not the one of the membership", mine.node, mine.store));
+            return refuse(format!(
+                "MDM {} has store {}, which is not the store recorded in the membership",
+                mine.node, mine.store
+            ));
         }
         // Accept unknown callers: a new member has no membership yet, and the caller has named this store's uuid.
         let membership = pick(&self.raft.metrics(), |seen| seen.membership_config.clone());
         match membership.get_node(&MdmId(ends.from)) {
-            Some(node) if ends.from_store != node.store.as_bytes() => {
-                refuse(format!("MDM {} is a member with store {}, not with the caller's", ends.from, node.store))
-            }
+            Some(node) if ends.from_store != node.store.as_bytes() => refuse(format!(
+                "MDM {} is a member with store {}, but the caller has a different store",
+                ends.from, node.store
+            )),
             Some(_) | None => Ok(()),
         }
     }
@@ -124,7 +132,9 @@ impl Gate {
         let leads = leader == Some(self.identity.node);
         let follows = || leader.is_some_and(|leader| leader != caller) && self.heard.silence(Instant::now()) < LED;
         if leads || follows() {
-            return Err(Status::failed_precondition(format!("MDM {caller} was removed, and the group has a leader")));
+            return Err(Status::failed_precondition(format!(
+                "MDM {caller} was removed from the cluster, which has another leader"
+            )));
         }
         Ok(())
     }
@@ -237,7 +247,7 @@ impl PeerService {
     async fn receive(&self, parts: Request<Streaming<pb::SnapshotPart>>) -> Result<(Vote, SnapshotHandle), Status> {
         let (gate, mut parts) = (self.gate.asked_by(&parts), parts.into_inner());
         let Some(pb::snapshot_part::Part::Head(head)) = next_part(&mut parts).await? else {
-            return Err(Status::invalid_argument("a snapshot starts with its head"));
+            return Err(Status::invalid_argument("a Raft snapshot must start with its header"));
         };
         gate.check_leader(head.ends.as_ref())?;
         let vote = vote(head.vote)?;
@@ -246,7 +256,7 @@ impl PeerService {
         let mut incoming = blocking(move || Incoming::begin(&snapshots, manifest)).await?;
         while let Some(part) = next_part(&mut parts).await? {
             let pb::snapshot_part::Part::Bytes(bytes) = part else {
-                return Err(Status::invalid_argument("a snapshot has one head"));
+                return Err(Status::invalid_argument("a Raft snapshot must have only one header"));
             };
             incoming = blocking(move || incoming.write(&bytes).map(|()| incoming)).await?;
         }
@@ -333,7 +343,7 @@ impl RaftPeer for PeerService {
         request: Request<Streaming<pb::SnapshotPart>>,
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let Ok(_receiving) = self.receiving.try_lock() else {
-            return Err(Status::resource_exhausted("another snapshot is being received"));
+            return Err(Status::resource_exhausted("another Raft snapshot is being received"));
         };
         let (vote, handle) = self.receive(request).await?;
         let snapshot = Snapshot { meta: handle.meta(), snapshot: handle };
@@ -407,13 +417,13 @@ async fn within<T, E: std::fmt::Display>(
 ) -> Result<T, Status> {
     match tokio::time::timeout(deadline, work).await {
         Ok(done) => done.map_err(|error| Status::internal(error.to_string())),
-        Err(_) => Err(Status::deadline_exceeded("the member is too slow")),
+        Err(_) => Err(Status::deadline_exceeded("the Raft request timed out on the receiving MDM")),
     }
 }
 
 async fn next_part(parts: &mut Streaming<pb::SnapshotPart>) -> Result<Option<pb::snapshot_part::Part>, Status> {
     let next = tokio::time::timeout(SNAPSHOT_IDLE, parts.message()).await;
-    let next = next.map_err(|_| Status::deadline_exceeded("the snapshot stopped coming"))??;
+    let next = next.map_err(|_| Status::deadline_exceeded("the Raft snapshot transfer stalled"))??;
     next.map(|part| part.part.ok_or_else(|| missing("part"))).transpose()
 }
 

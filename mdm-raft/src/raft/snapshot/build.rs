@@ -35,7 +35,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let built = tokio::task::spawn_blocking(move || build(&store, &*copy)).await;
         let built = built.map_err(io::Error::other).and_then(|built| built.map_err(io::Error::from));
         // openraft stops after a failed snapshot anyway. Report the cause, such as a full disk, clearly.
-        let handle = built.inspect_err(|error| self.fatal.fail("cannot build a snapshot", error))?;
+        let handle = built.inspect_err(|error| self.fatal.fail("cannot build a Raft snapshot", error))?;
         Ok(Snapshot { meta: handle.meta(), snapshot: handle })
     }
 }
@@ -60,7 +60,7 @@ pub(in crate::raft) fn build(
     let bytes: u64 = manifest.files.iter().map(|file| file.size).sum();
     let handle = SnapshotHandle::seal(path, manifest)?;
     store.adopt(&handle)?;
-    tracing::info!(last_log = ?handle.last_log(), bytes, took = ?started.elapsed(), "built a snapshot");
+    tracing::info!(last_log = ?handle.last_log(), bytes, took = ?started.elapsed(), "built a Raft snapshot");
     // A newer one may have been installed meanwhile.
     Ok(store.current().unwrap_or(handle))
 }

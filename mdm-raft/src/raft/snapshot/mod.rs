@@ -212,7 +212,7 @@ impl Drop for Directory {
             && let Err(error) = durable::remove_dir(path)
         {
             // The next open removes it.
-            tracing::warn!(path = %path.display(), "cannot remove a snapshot: {error}");
+            tracing::warn!(path = %path.display(), "cannot remove a Raft snapshot: {error}");
         }
     }
 }
@@ -232,13 +232,13 @@ fn is_plain_name(name: &str) -> bool {
 fn check_manifest(manifest: &pb::SnapshotManifest, cluster: ClusterId) -> Result<(), &'static str> {
     let mut names = HashSet::new();
     if manifest.format != FORMAT {
-        return Err("its format is not known");
+        return Err("its format is unknown");
     }
     if manifest.cluster != cluster.as_bytes() {
-        return Err("it is of another cluster");
+        return Err("it belongs to another cluster");
     }
     if !manifest.files.iter().all(|file| is_plain_name(&file.name) && names.insert(file.name.as_str())) {
-        return Err("it has a file name that cannot be");
+        return Err("it has an invalid or duplicate file name");
     }
     Ok(())
 }

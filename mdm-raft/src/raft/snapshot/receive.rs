@@ -16,15 +16,15 @@ use crate::{
 /// Why a received snapshot was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::raft) enum ReceiveError {
-    #[error("the manifest is refused: {0}")]
+    #[error("the Raft snapshot's manifest is invalid: {0}")]
     Manifest(&'static str),
-    #[error("bytes of file {file} at {offset} came out of order")]
+    #[error("data of file {file} at offset {offset} arrived out of order")]
     Order { file: u32, offset: u64 },
-    #[error("file {0} is longer than the manifest says, or does not have its checksum")]
+    #[error("file {0} does not match the size or checksum in the manifest")]
     File(String),
     #[error("the stream ended {0} files early")]
     Short(usize),
-    #[error("cannot write the snapshot")]
+    #[error("cannot write the Raft snapshot")]
     Io(#[from] io::Error),
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -111,7 +111,7 @@ impl Drop for Incoming {
         if !self.finished
             && let Err(error) = durable::remove_dir(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), "cannot remove a partial snapshot: {error}");
+            tracing::warn!(path = %self.path.display(), "cannot remove a partial Raft snapshot: {error}");
         }
     }
 }

@@ -206,7 +206,9 @@ impl StateDatabase {
 impl Drop for StateDatabase {
     fn drop(&mut self) {
         if let Err(error) = self.write_pending() {
-            tracing::warn!("the next start applies the last log entries again: {error}");
+            tracing::warn!(
+                "cannot write the applied state at shutdown; the next start replays it from the log: {error}"
+            );
         }
         drop(self.db.take());
         if self.replaced.load(Ordering::Relaxed)
@@ -260,7 +262,7 @@ fn table_options() -> Options {
 /// wrote it. Missing tables are created at open.
 fn check_tables(path: &Path) -> Result<(), StoreError> {
     if !path.join("CURRENT").exists() {
-        return Err(StoreError::Damaged { path: path.into(), what: "the database is gone".into() });
+        return Err(StoreError::Damaged { path: path.into(), what: "the database is missing".into() });
     }
     wal::check(path)?;
     let known: HashSet<&str> =
@@ -293,7 +295,7 @@ fn read_mark(db: &DB, path: &Path, cluster: ClusterId) -> Result<Mark, StoreErro
 
 fn decode_mark(record: Option<Vec<u8>>, path: &Path, cluster: ClusterId) -> Result<Mark, StoreError> {
     let damaged = |what: String| StoreError::Damaged { path: path.into(), what };
-    let record = record.ok_or_else(|| damaged("it does not say how far it is".into()))?;
+    let record = record.ok_or_else(|| damaged("the record of its last applied entry is missing".into()))?;
     let applied: pb::Applied = codec::unseal(APPLIED, &record).map_err(|error| damaged(error.to_string()))?;
     if applied.format > FORMAT {
         return Err(StoreError::NewerFormat { path: path.into(), found: applied.format, known: FORMAT });

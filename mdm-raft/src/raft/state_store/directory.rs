@@ -17,7 +17,7 @@ pub(super) fn current(dir: &Path) -> Result<String, StoreError> {
     let name = text.split_once('\n').filter(|(name, crc)| *crc == checksum(name)).map(|(name, _)| name.to_owned());
     match name.filter(|name| number(name).is_some()) {
         Some(name) => Ok(name),
-        None => Err(StoreError::Damaged { path, what: "it is not what was written".into() }),
+        None => Err(StoreError::Damaged { path, what: "it is malformed or fails its checksum".into() }),
     }
 }
 

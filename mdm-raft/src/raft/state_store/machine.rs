@@ -64,7 +64,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     /// later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         if !force && DiskSpace::measure(&self.dir).is_ok_and(|space| !space.fits_snapshot()) {
-            tracing::debug!("the snapshot is put off: the file system has no room for it");
+            tracing::debug!("postponing the Raft snapshot: the file system has too little free space");
             return None;
         }
         Some(self.get_snapshot_builder().await)
@@ -81,9 +81,9 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         giving_the_thread_away(|| self.install(meta, &handle)).inspect_err(|error| {
             // The old state is intact, but openraft has already dropped log entries for the new one. Only a restart
             // recovers.
-            self.fatal.fail("cannot install a snapshot", error);
+            self.fatal.fail("cannot install a Raft snapshot", error);
         })?;
-        tracing::info!(last_log = ?meta.last_log_id, took = ?started.elapsed(), "installed a snapshot");
+        tracing::info!(last_log = ?meta.last_log_id, took = ?started.elapsed(), "installed a Raft snapshot");
         Ok(())
     }
 
@@ -163,7 +163,8 @@ impl StateStore {
         step(2)?;
         let (database, mark, state) = StateDatabase::open(&path, self.identity.cluster)?;
         if mark.last_applied != meta.last_log_id {
-            let what = format!("it is at {:?}, the leader said {:?}", mark.last_applied, meta.last_log_id);
+            let what =
+                format!("it ends at log id {:?}, but the leader announced {:?}", mark.last_applied, meta.last_log_id);
             return Err(StoreError::Damaged { path, what });
         }
         step(3)?;

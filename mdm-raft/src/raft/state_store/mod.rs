@@ -1,8 +1,8 @@
 //! The applied state: `State` in memory for reads, the same rows on `state.db` so that a restart need not replay.
 //!
 //! openraft's state-machine worker owns [`StateStore`] and is the only writer. Many entries become one unsynced RocksDB
-//! batch (`pending`): row changes, revision, log time, last applied, membership. Batches lost in a power failure are
-//! replayed from the Raft log, which is purged only up to a durable snapshot.
+//! batch (`write_buffer`): row changes, revision, log time, last applied, membership. Batches lost in a power failure
+//! are replayed from the Raft log, which is purged only up to a durable snapshot.
 //!
 //! ```text
 //! CURRENT_STATE          names the live directory, replaced durably

@@ -1,4 +1,4 @@
-//! Rewrites member addresses in the applied state of a stopped member (`raft::stopped`).
+//! Rewrites member addresses in the applied state of a stopped member (`raft::offline_store`).
 
 use std::path::Path;
 

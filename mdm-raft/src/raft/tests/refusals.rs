@@ -156,7 +156,7 @@ async fn a_damaged_record_hangs_nobody_and_what_the_state_lacks_comes_from_the_l
             group.stop().await;
         } else {
             let said = refusal(dir.path(), config(CLUSTER, 1)).await;
-            assert!(said.contains("impossible type") && said.contains(ADVICE), "{part}: {said}");
+            assert!(said.contains("invalid type") && said.contains(ADVICE), "{part}: {said}");
         }
     }
 }

@@ -24,7 +24,7 @@ impl State {
         let by = SdsId(note.sds_id);
         let object = format!("sds {by}");
         if !self.sds.contains(by) {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "there is no SDS of this id"));
+            return Err(Refusal::new(ErrorCode::NotFound, object, "no server has this id"));
         }
         if note.sources.len() > MAX_BATCH {
             return Err(validate::limit(object, MAX_BATCH, "sources of refused tokens in one report"));
@@ -51,7 +51,7 @@ impl State {
         let by = self.sds_label(SdsId(note.sds_id));
         let deed = |row: &BadTokens, new: Flaws| {
             let what = match row.source {
-                BadSource::OTHERS => format!("of more sources than are told apart, {}", words(new)),
+                BadSource::OTHERS => format!("from sources that are not tracked individually, {}", words(new)),
                 BadSource { address, .. } => format!("from {address}, {}", words(new)),
             };
             // Expired tokens are normal for a client that was disconnected, so they do not indicate an attack.
@@ -115,7 +115,7 @@ fn source(object: &str, more: &proto::BadTokens) -> Result<BadSource, Refusal> {
             Ok(BadSource { sdc: SdcId(more.sdc_id), address })
         }
         Err(_) if more.address.is_empty() => Ok(BadSource::OTHERS),
-        Err(_) => Err(Refusal::new(ErrorCode::Invalid, object, "an address of a source is not of 16 bytes")),
+        Err(_) => Err(Refusal::new(ErrorCode::Invalid, object, "a source address must be 16 bytes long")),
     }
 }
 
@@ -127,5 +127,5 @@ fn flaws(more: &proto::BadTokens) -> Flaws {
 fn words(flaws: Flaws) -> String {
     let said = flaws.by_name().into_iter().filter(|(_, count)| *count > 0);
     let said: Vec<String> = said.map(|(name, count)| format!("{count} {name}")).collect();
-    format!("refused for their tokens: {}", said.join(", "))
+    format!("IO tokens were rejected: {}", said.join(", "))
 }

@@ -22,14 +22,14 @@ impl State {
     /// Sets the cluster's identity and first secret. A second bootstrap is rejected, so several members may safely try.
     pub(super) fn bootstrap(&mut self, context: Context, bootstrap: &proto::BootstrapCluster) -> Effect {
         if let Some(cluster) = self.cluster() {
-            let what = "it was bootstrapped before; its identity never changes";
+            let what = "it is already bootstrapped, and its identity cannot change";
             return Err(Refusal::new(ErrorCode::AlreadyExists, format!("cluster {}", cluster.id), what));
         }
         let id = ClusterId::from_slice(&bootstrap.cluster_id)
-            .map_err(|why| validate::invalid("cluster", format!("its id is no uuid: {why}")))?;
+            .map_err(|why| validate::invalid("cluster", format!("its id is not a UUID: {why}")))?;
         let secret = secret(&bootstrap.secret)?;
         if bootstrap.key_id == 0 {
-            return Err(validate::invalid("cluster", "key id 0 is none"));
+            return Err(validate::invalid("cluster", "the key id must not be 0"));
         }
         let key = KeyId(bootstrap.key_id);
         if let Some(founding) = &bootstrap.founding {
@@ -43,8 +43,10 @@ impl State {
 
     pub(super) fn bootstrap_deed(bootstrap: &proto::BootstrapCluster) -> Deed {
         let what = match &bootstrap.founding {
-            Some(founding) => format!("got its identity, its authority and the administrator {}", founding.user),
-            None => "got its identity and first secret".to_owned(),
+            Some(founding) => {
+                format!("bootstrapped with a certificate authority and the administrator {}", founding.user)
+            }
+            None => "bootstrapped".to_owned(),
         };
         Deed::new("cluster.bootstrap", "cluster", what)
     }
@@ -52,7 +54,7 @@ impl State {
     /// Records the start of a new Raft leadership, to which all following revisions belong.
     pub(super) fn begin_leadership(&mut self, context: Context, begin: &proto::BeginLeadership) -> Effect {
         if begin.mark == 0 {
-            return Err(validate::invalid("cluster", "leadership 0 is none"));
+            return Err(validate::invalid("cluster", "the leadership mark must not be 0"));
         }
         // Commands without `since_last_command` keep their original meaning, because a member may replay them.
         let from = if begin.since_last_command { context.previous.next() } else { context.revision };
@@ -66,11 +68,11 @@ impl State {
         for entry in &record.stores {
             let (id, object) = (MdmId(entry.id), format!("mdm {}", entry.id));
             let store = StoreUuid::from_slice(&entry.store)
-                .map_err(|why| validate::invalid(object.clone(), format!("its store is no uuid: {why}")))?;
+                .map_err(|why| validate::invalid(object.clone(), format!("its store id is not a UUID: {why}")))?;
             match stores.insert(id, store) {
                 Some(before) if before != store => {
-                    let what = "the id belonged to another store; a node that lost its store comes back only under a \
-                                new id: `pflex cluster replace-node`";
+                    let what = "this id belongs to another store; an MDM that lost its store must rejoin under a new \
+                         id: run `pflex cluster replace-node`";
                     return Err(Refusal::new(ErrorCode::AlreadyExists, object, what));
                 }
                 Some(_) | None => {}

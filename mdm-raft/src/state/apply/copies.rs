@@ -51,8 +51,8 @@ impl State {
     pub(super) fn set_copies_deed(set: &proto::SetCopies) -> Deed {
         let deed = |what: String| Deed::new("pool.copies", format!("pool {}", set.pool), what);
         match set.copies {
-            1 => deed("keeps 1 copy from now on: a lost device loses data".to_owned()).severe(Severity::Warning),
-            copies => deed(format!("keeps {copies} copies from now on")),
+            1 => deed("now keeps 1 copy: any device failure loses data".to_owned()).severe(Severity::Warning),
+            copies => deed(format!("now keeps {copies} copies")),
         }
     }
 
@@ -65,16 +65,17 @@ impl State {
         let too_few = || {
             let domains = placement::fault_domains(&candidates);
             format!(
-                "{copies} copies need as many SDSs or fault sets with a device in service, and it has {domains}; add one first"
+                "{copies} copies need devices in service on {copies} servers or fault sets, and it has them on \
+                     {domains}; add a server first"
             )
         };
         let mut places = Vec::new();
         for pg in self.pgs_of(pool.id) {
             if pg.config.primary.is_none() || !pg.is_activated() {
-                return Err(format!("placement group {} is not served now; try again when it is", pg.id));
+                return Err(format!("placement group {} is not serving IO; try again when it is active", pg.id));
             }
             if pg.leaving.is_some() {
-                return Err("copies of it are moving; try again when `pflex rebuild list` shows no drain or rebalance"
+                return Err("its replicas are moving; try again when `pflex rebuild list` shows no drain or rebalance"
                     .to_owned());
             }
             let mut replicas = pg.replicas.clone();
@@ -84,7 +85,8 @@ impl State {
                 replicas.push(device);
             }
             while replicas.len() > copies {
-                let device = self.least_needed(pg, &replicas, &load).expect("of two places one is not the primary's");
+                let device =
+                    self.least_needed(pg, &replicas, &load).expect("at least one of two replicas is not the primary");
                 load.entry(device).and_modify(|copies| *copies -= 1);
                 replicas.retain(|other| *other != device);
             }

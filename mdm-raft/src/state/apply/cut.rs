@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pflex_common::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, ByteOffset, ClientId, ClientSequence, LayerId, PoolId, VolumeId, VtreeId},
     tree::{Full, MAX_WAY},
@@ -101,7 +102,7 @@ impl Beginning {
             Purpose::Clones => state.new_volume_name(name)?,
         };
         if !name.is_empty() && self.names.contains(&name) {
-            return Err(validate::invalid(format!("volume {name}"), "the name is given twice; once is enough"));
+            return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
         }
         state.may_be_cut(volume, self.purpose)?;
         self.heads.push(self.growing.next_head(state, volume, self.purpose, None)?);
@@ -136,10 +137,13 @@ impl State {
             (proto::CutPurpose::Restore, [target]) => self.begin_restore(target, &options)?,
             (proto::CutPurpose::Shrink, [target]) => self.begin_shrink(target, &options)?,
             (proto::CutPurpose::Restore | proto::CutPurpose::Shrink, _) => {
-                return Err(validate::invalid("volume", "one volume at a time is restored or shrunk"));
+                return Err(validate::invalid("volume", "only one volume can be restored or shrunk at a time"));
             }
             (proto::CutPurpose::Unspecified, _) => {
-                return Err(validate::invalid("snapshot", format!("{} is no purpose of a cut", begin.purpose)));
+                return Err(validate::invalid(
+                    "snapshot",
+                    format!("unknown snapshot barrier purpose {}", begin.purpose),
+                ));
             }
         };
         beginning.has_room(self)?;
@@ -163,16 +167,16 @@ impl State {
 
     fn with_targets(&self, mut beginning: Beginning, targets: &[proto::CutTarget]) -> Result<Beginning, Refusal> {
         if targets.is_empty() {
-            return Err(validate::invalid("snapshot", "no volume is named"));
+            return Err(validate::invalid("snapshot", "no volume was given"));
         }
         if targets.len() > MAX_CUT_VOLUMES {
-            return Err(validate::limit("snapshot", MAX_CUT_VOLUMES, "volumes at one moment"));
+            return Err(validate::limit("snapshot", MAX_CUT_VOLUMES, "volumes in one snapshot group"));
         }
         let mut named = BTreeSet::new();
         for target in targets {
             let volume = self.named_volume(&target.volume)?;
             if !named.insert(volume.id) {
-                let what = "it is named twice; there is one snapshot of a moment";
+                let what = "it is listed twice";
                 return Err(validate::invalid(format!("volume {}", volume.name), what));
             }
             beginning.add(self, volume, &target.name)?;
@@ -183,7 +187,7 @@ impl State {
     /// Rejects new barriers during a recovery, or while too many are open.
     pub(super) fn may_begin_cuts(&self) -> Result<(), Refusal> {
         if self.cuts.len() >= MAX_CUTS {
-            return Err(validate::limit("snapshot", MAX_CUTS, "snapshots that are being taken"));
+            return Err(validate::limit("snapshot", MAX_CUTS, "snapshots in progress"));
         }
         self.not_recovering("snapshot")
     }
@@ -218,11 +222,11 @@ impl State {
         }
         let deed = |cut: &Cut, one: &CutVolume| {
             let what = match cut.purpose {
-                Purpose::Clones => format!("a clone of it is being made: {}", one.name),
-                Purpose::Snapshots | Purpose::Tick(_) => format!("a snapshot of it is being taken: {}", one.name),
+                Purpose::Clones => format!("is being cloned to {}", one.name),
+                Purpose::Snapshots | Purpose::Tick(_) => format!("snapshot {} is being taken", one.name),
                 Purpose::Restore { snapshot } => format!("is being restored from {}", self.name_of_volume(snapshot)),
                 Purpose::Move { .. } => "is being moved".to_owned(),
-                Purpose::Shrink { size, .. } => format!("is being shrunk to {size} bytes"),
+                Purpose::Shrink { size, .. } => format!("is being shrunk to {}", format_size(size.get())),
             };
             Deed::new("volume.cut", format!("volume {}", self.name_of_volume(one.volume)), what)
         };
@@ -256,7 +260,7 @@ impl State {
     pub(super) fn end_cut(&mut self, context: Context, end: &proto::EndCut) -> Effect {
         let cut = self.attempt_of(end.cut_id, end.attempt)?.clone();
         if let Some(why) = &cut.void {
-            let what = format!("attempt {} cannot succeed any more: {why}", cut.attempt);
+            let what = format!("attempt {} was aborted: {why}", cut.attempt);
             return Err(Refusal::new(ErrorCode::Precondition, cut_object(cut.id), what));
         }
         let (mut growing, mut made) = (Growing::default(), Vec::with_capacity(cut.volumes.len()));
@@ -317,8 +321,9 @@ impl State {
             Deed::new(kind, format!("volume {}", volume.name), what)
         };
         let gone = self.volumes.changes().filter(|(.., now)| now.is_none()).filter_map(|(_, before, _)| before);
-        let surplus =
-            |volume: &Volume| Deed::new("snapshot.delete", format!("volume {}", volume.name), "its time is over");
+        let surplus = |volume: &Volume| {
+            Deed::new("snapshot.delete", format!("volume {}", volume.name), "deleted by its schedule's retention")
+        };
         several("snapshot.create", made.map(deed).chain(gone.map(surplus)).collect())
     }
 
@@ -340,7 +345,7 @@ impl State {
                 Some(Purpose::Restore { .. }) => format!("was not restored: {}", abandon.why),
                 Some(Purpose::Shrink { .. }) => format!("was not shrunk: {}", abandon.why),
                 Some(Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) | Purpose::Move { .. }) | None => {
-                    format!("{} was not made: {}", one.name, abandon.why)
+                    format!("{} was not created: {}", one.name, abandon.why)
                 }
             };
             Deed::new("snapshot.fail", format!("volume {volume}"), what).severe(Severity::Warning)
@@ -357,7 +362,8 @@ impl State {
     }
 
     fn open_cut(&self, id: u64) -> Result<&Cut, Refusal> {
-        let gone = || Refusal::new(ErrorCode::NotFound, cut_object(CutId(id)), "it has ended, or was given up");
+        let gone =
+            || Refusal::new(ErrorCode::NotFound, cut_object(CutId(id)), "it has already finished or was aborted");
         self.cuts.get(CutId(id)).ok_or_else(gone)
     }
 
@@ -366,7 +372,7 @@ impl State {
         if cut.attempt == attempt {
             return Ok(cut);
         }
-        let what = format!("attempt {attempt} is over, it is at {}", cut.attempt);
+        let what = format!("attempt {attempt} is outdated: the current attempt is {}", cut.attempt);
         Err(Refusal::new(ErrorCode::Stale, cut_object(cut.id), what))
     }
 
@@ -374,8 +380,7 @@ impl State {
     fn may_be_cut(&self, volume: &Volume, purpose: Purpose) -> Result<(), Refusal> {
         let object = format!("volume {}", volume.name);
         if volume.frozen {
-            let what =
-                "it is a snapshot and never changes; make a clone of it, or let it be written, and take one of that";
+            let what = "it is a read-only snapshot; clone it, or run `pflex snapshot make-writable` first";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         // A migration has already made this check.
@@ -396,11 +401,12 @@ impl State {
     pub(super) fn not_being_cut(&self, volume: &Volume) -> Result<(), Refusal> {
         self.not_being_moved(volume)?;
         if self.cuts.values().any(|cut| cut.purpose == Purpose::Restore { snapshot: volume.id }) {
-            let what = "a volume is being restored from it; try again when that is over";
+            let what = "a volume is being restored from it; try again when the restore has finished";
             return Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what));
         }
         let Some(cut) = volume.cut else { return Ok(()) };
-        let what = format!("a snapshot or clone of it is being made (cut {cut}); try again when that is over");
+        let what =
+            format!("a snapshot or clone of it is in progress (barrier {cut}); try again when that has finished");
         Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 
@@ -414,12 +420,12 @@ impl State {
             self.devices.values().filter(|device| device.pool == Some(pool)).map(|device| device.sds).collect();
         let servers = servers.into_iter().filter_map(|id| self.sds.get(id));
         let lag = servers.filter(|sds| sds.registration.as_ref().is_some_and(Registration::ignores_layers));
-        let names: Vec<String> = lag.map(|sds| format!("sds {}", sds.name)).collect();
+        let names: Vec<String> = lag.map(|sds| format!("server {}", sds.name)).collect();
         if names.is_empty() {
             return Ok(());
         }
         let what = format!(
-            "it cannot have snapshots or clones while servers do not know them, those of {}; upgrade them first",
+            "snapshots and clones are not supported by the release on {}; upgrade those servers first",
             listed(&names)
         );
         let pool = self.pools.get(pool).map_or_else(String::new, |pool| pool.name.clone());
@@ -433,7 +439,7 @@ fn snapshots(context: Context, options: &proto::CutOptions) -> Result<Beginning,
     if protect_for_ms != 0 {
         protection(context, "snapshot", protect_for_ms)?;
         if writable {
-            return Err(validate::invalid("snapshot", "it is either writable or protected"));
+            return Err(validate::invalid("snapshot", "it cannot be both writable and protected"));
         }
     }
     let request = CutRequest { by: None, writable, protect_for_ms };
@@ -443,17 +449,17 @@ fn snapshots(context: Context, options: &proto::CutOptions) -> Result<Beginning,
 /// Returns the error for a server that lacks layer support and would overwrite the snapshots of a pool.
 pub(super) fn does_not_follow_layers(sds: &str, pool: &Pool) -> Refusal {
     let what =
-        format!("pool {} has snapshots or clones, and its process does not know them; upgrade it first", pool.name);
+        format!("its release does not support snapshots or clones, which pool {} has; upgrade it first", pool.name);
     Refusal::new(ErrorCode::Precondition, format!("sds {sds}"), what)
 }
 
 fn tree_is_full(volume: &Volume, why: Full) -> Refusal {
-    let what = format!("{why}; delete snapshots or clones that nobody needs");
+    let what = format!("{why}; delete snapshots or clones that are no longer needed");
     Refusal::new(ErrorCode::Limit, format!("volume {}", volume.name), what)
 }
 
 fn cut_object(id: CutId) -> String {
-    format!("cut {id}")
+    format!("snapshot barrier {id}")
 }
 
 /// Combines audit events into one. A single event is returned unchanged.

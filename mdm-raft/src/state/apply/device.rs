@@ -61,16 +61,16 @@ impl State {
         let uuid = DeviceUuid::from_slice(&raw.uuid).map_err(|why| invalid(&object, why.to_string()))?;
         let incarnation = validate::incarnation(&object, raw.incarnation)?;
         if raw.capacity_bytes == 0 {
-            return Err(invalid(object, "it has no room for data"));
+            return Err(invalid(object, "it is too small to hold data"));
         }
         let known = self.names.devices.get(&uuid).and_then(|id| self.devices.get(*id));
         match known {
             Some(device) => check_known(device, sds, incarnation, same_process, raw)?,
             None if raw.device_id != 0 && !self.is_of_after_the_backup(DeviceId(raw.device_id)) => {
                 let what = format!(
-                    "its superblock says device {}, which this cluster does not know; if the MDMs have lost their state, \
-                     rebuild it with `pflex cluster restore --from-servers`, and otherwise take the device out of the \
-                     configuration",
+                    "its superblock says device {}, which this cluster does not know; if the MDMs lost their \
+                         state, run `pflex cluster restore --from-servers`, otherwise remove the device from the \
+                         configuration file",
                     raw.device_id
                 );
                 return Err(Refusal::new(ErrorCode::Precondition, object, what));
@@ -109,7 +109,7 @@ impl State {
         }
         let pool = self.named_pool(name)?;
         if pool.domain != domain {
-            return Err(invalid(format!("pool {name}"), "it is in another domain than the SDS"));
+            return Err(invalid(format!("pool {name}"), "it is in a different protection domain than the server"));
         }
         Ok(Some(pool.id))
     }
@@ -235,7 +235,7 @@ impl State {
         validate::text(&object, "reason", &judge.why)?;
         let slow = Some(judge.why.clone()).filter(|why| !why.is_empty());
         match self.devices.get(id) {
-            None => return Err(Refusal::new(ErrorCode::NotFound, object, "there is no device of this id")),
+            None => return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id")),
             Some(device) if device.slow == slow => {}
             Some(_) => self.devices.update(id, |device| device.slow = slow),
         }
@@ -248,7 +248,7 @@ impl State {
             "" => Deed::new(
                 "device.well",
                 object,
-                "is not called slow any more: it is as fast as its peers again, or nobody has used it for long",
+                "is no longer marked slow: it is as fast as its peers again, or has been idle for a long time",
             ),
             why => Deed::new("device.slow", object, format!("slow: {why}")).severe(Severity::Warning),
         }
@@ -258,7 +258,7 @@ impl State {
         let id = DeviceId(remove.device_id);
         let object = format!("device {id}");
         if !self.devices.contains(id) {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "there is no device of this id"));
+            return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id"));
         }
         self.not_recovering(&object)?;
         self.drains_can_do_without(id)?;
@@ -278,12 +278,15 @@ impl State {
         let id = DeviceId(assign.device_id);
         let object = format!("device {id}");
         let Some(device) = self.devices.get(id) else {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "there is no device of this id"));
+            return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id"));
         };
         let (before, domain) = (device.pool, self.sds.get(device.sds).map(|sds| sds.domain));
         let pool = self.named_pool(&assign.pool)?;
         if Some(pool.domain) != domain {
-            return Err(invalid(object, format!("pool {} is in another domain than its SDS", pool.name)));
+            return Err(invalid(
+                object,
+                format!("pool {} is in a different protection domain than its server", pool.name),
+            ));
         }
         let sds = self.sds.get(device.sds).and_then(|sds| Some((&sds.name, sds.registration.as_ref()?)));
         if let Some((sds, _)) = sds.filter(|(_, process)| pool.has_doubled() && process.ignores_doubling()) {
@@ -297,7 +300,7 @@ impl State {
             return if assign.if_not_exists {
                 done(id.get())
             } else {
-                Err(Refusal::new(ErrorCode::AlreadyExists, object, format!("it is in pool {} already", assign.pool)))
+                Err(Refusal::new(ErrorCode::AlreadyExists, object, format!("it is already in pool {}", assign.pool)))
             };
         }
         self.drains_can_do_without(id)?;
@@ -317,14 +320,14 @@ impl State {
     }
 
     pub(super) fn assign_device_deed(assign: &proto::AssignDevice) -> Deed {
-        let what = format!("given to pool {}", assign.pool);
+        let what = format!("assigned to pool {}", assign.pool);
         Deed::new("device.assign", format!("device {}", assign.device_id), what)
     }
 
     /// Rejects the operation during a recovery, when it is not yet known which device has the newest replica (S19).
     pub(super) fn not_recovering(&self, object: &str) -> Result<(), Refusal> {
         if self.is_recovering() {
-            let what = "the recovery after a restore is not over; who has which copy is known only then";
+            let what = "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         Ok(())
@@ -353,12 +356,12 @@ impl State {
         let pool = self.devices.get(id).and_then(|device| self.pools.get(device.pool?));
         let pool = pool.map_or_else(String::new, |pool| pool.name.clone());
         let what = match groups.count() {
-            0 => format!("placement group {first} of pool {pool} keeps a copy on it"),
-            more => format!("placement group {first} of pool {pool} and {more} more keep copies on it"),
+            0 => format!("it holds a replica of placement group {first} of pool {pool}"),
+            more => format!("it holds replicas of placement group {first} of pool {pool} and {more} more"),
         };
         let what = format!(
-            "{what}; `pflex device drain {id}` moves them away, and those of a lost device get new homes after \
-             rebuild.delay_ms"
+            "{what}; move them away with `pflex device drain {id}` (those on a device that is down are rebuilt \
+                 elsewhere after rebuild.delay_ms)"
         );
         Refusal::new(ErrorCode::InUse, format!("device {id}"), what)
     }
@@ -374,16 +377,18 @@ fn check_known(
 ) -> Result<(), Refusal> {
     let object = format!("device {} ({})", device.id, raw.path);
     if device.sds != sds {
-        let what = format!("it belongs to sds {}; remove it there first", device.sds);
+        let what = format!("it belongs to server {}; remove it there first", device.sds);
         return Err(Refusal::new(ErrorCode::Precondition, object, what));
     }
     if raw.device_id != 0 && raw.device_id != device.id.get() {
-        let what = format!("its superblock says device {}, this cluster calls it {}", raw.device_id, device.id);
+        let what =
+            format!("its superblock says device {}, but this cluster knows it as device {}", raw.device_id, device.id);
         return Err(Refusal::new(ErrorCode::Precondition, object, what));
     }
     // S2: another process has opened the device since, or this process did not raise the incarnation that it found.
     if incarnation < device.incarnation || (incarnation == device.incarnation && !same_process) {
-        let what = format!("incarnation {incarnation} is not newer than {}, which registered", device.incarnation);
+        let what =
+            format!("incarnation {incarnation} is not newer than the registered incarnation {}", device.incarnation);
         return Err(Refusal::new(ErrorCode::Stale, object, what));
     }
     Ok(())

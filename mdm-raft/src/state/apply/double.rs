@@ -42,8 +42,8 @@ impl State {
         self.not_recovering(&object)?;
         if let Some((index, freeze)) = pool.frozen.first_key_value() {
             let what = format!(
-                "group {id}.{index} of it is frozen, because its copy on device {} is being promoted by force; carry that \
-                 out, or give it up with `pflex pg unfreeze`",
+                "placement group {id}.{index} is frozen for a forced promotion of its replica on device {}; \
+                     finish the promotion, or cancel it with `pflex pg unfreeze`",
                 freeze.device
             );
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
@@ -87,15 +87,15 @@ impl State {
         let clients: BTreeSet<SdcId> = mapped.map(|mapping| mapping.sdc).collect();
         let clients = clients.into_iter().filter_map(|sdc| self.sdcs.get(sdc)).filter(|sdc| lags(&sdc.registration));
         let names: Vec<String> = servers
-            .map(|sds| format!("sds {}", sds.name))
-            .chain(clients.map(|sdc| format!("sdc {}", sdc.name)))
+            .map(|sds| format!("server {}", sds.name))
+            .chain(clients.map(|sdc| format!("client {}", sdc.name)))
             .collect();
         if names.is_empty() {
             return Ok(());
         }
         let what = format!(
-            "its placement groups cannot double while processes do not follow that, those of {}; upgrade them first, or start \
-             them again if they were upgraded before the MDMs",
+            "splitting placement groups is not supported by {}; upgrade them first, or restart them if they \
+                 were upgraded before the MDMs",
             listed(&names)
         );
         Err(Refusal::new(ErrorCode::Precondition, format!("pool {}", pool.name), what))
@@ -134,8 +134,8 @@ pub(super) fn listed(names: &[String]) -> String {
 /// Returns the error for a device whose store has more PGs than its pool. Only a restore can lower a PG count.
 pub(super) fn sorted_too_finely(object: &str, pool: &Pool, pg_count: u32) -> Refusal {
     let what = format!(
-        "its chunks are sorted into {pg_count} placement groups, pool {} has {}: it comes from after the backup that the \
-         cluster was restored from, and its recovery ended without it; remove it, and add it anew and empty",
+        "its store has {pg_count} placement groups, but pool {} has {}: the pool was split after the backup, \
+             and the recovery ended without this device; remove the device, and add it again empty",
         pool.name, pool.pg_count
     );
     Refusal::new(ErrorCode::Precondition, object, what)
@@ -144,8 +144,8 @@ pub(super) fn sorted_too_finely(object: &str, pool: &Pool, pg_count: u32) -> Ref
 /// Returns the error for a process without split support, which would look for chunks in the wrong PGs.
 pub(super) fn does_not_follow(object: impl Into<String>, pool: &Pool) -> Refusal {
     let what = format!(
-        "the placement groups of pool {} have doubled, from {} to {}, and its process does not follow that; upgrade it \
-         first",
+        "its release does not support split placement groups, and pool {} was split from {} to {}; upgrade it \
+             first",
         pool.name, pool.first_pg_count, pool.pg_count
     );
     Refusal::new(ErrorCode::Precondition, object, what)
@@ -154,7 +154,7 @@ pub(super) fn does_not_follow(object: impl Into<String>, pool: &Pool) -> Refusal
 /// Checks that a pool with `count` PGs can be split into `asked` PGs.
 fn may_become(object: &str, count: u32, asked: u32) -> Result<(), Refusal> {
     if asked > MAX_PGS_PER_POOL {
-        let what = format!("{asked} placement groups: it has {count}, and {MAX_PGS_PER_POOL} is the most there may be");
+        let what = format!("{asked} placement groups exceed the maximum of {MAX_PGS_PER_POOL} (it has {count})");
         return Err(Refusal::new(ErrorCode::Limit, object, what));
     }
     let twice = count.saturating_mul(2);
@@ -162,9 +162,11 @@ fn may_become(object: &str, count: u32, asked: u32) -> Result<(), Refusal> {
         return Ok(());
     }
     let what = if twice > MAX_PGS_PER_POOL {
-        format!("{asked} placement groups: it has {count}, the most there may be, and they never become fewer")
+        format!(
+            "cannot change to {asked} placement groups: it has the maximum of {count}, and the count cannot decrease"
+        )
     } else {
-        format!("{asked} placement groups: it has {count}, which can only double; give {twice}")
+        format!("cannot change to {asked} placement groups: it has {count}, and the count can only double; use {twice}")
     };
     Err(validate::invalid(object, what))
 }

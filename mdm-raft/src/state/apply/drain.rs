@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pflex_common::size::format_size;
 use pflex_proto::ids::{DeviceId, PgId, PoolId};
 
 use super::{Context, Effect, Refusal, audit::Deed, done, validate};
@@ -35,10 +36,10 @@ impl State {
             if own.is_empty() {
                 let lent = devices.iter().any(|id| self.is_draining(*id));
                 return refuse(match lent {
-                    false => "it is not being drained",
+                    false => "it is not draining",
                     true => {
-                        "its copies move away for a protected maintenance of its server; `pflex sds maintenance exit` \
-                              ends that"
+                        "it is draining for a protected maintenance of its server; end that with `pflex sds \
+                             maintenance exit`"
                     }
                 });
             }
@@ -50,10 +51,10 @@ impl State {
             self.call_off(|state, leaving| devices.contains(&leaving) && !state.is_draining(leaving));
         } else {
             if self.is_recovering() {
-                return refuse("the recovery after a restore is not over; who has which copy is known only then");
+                return refuse("the cluster is recovering from a backup; try again after `pflex cluster end-recovery`");
             }
             if devices.is_empty() {
-                return refuse("it has no devices, so there is nothing to move away");
+                return refuse("it has no devices to drain");
             }
             if let Err(why) = self.can_do_without(&devices, &drain.used, Self::candidates_in_the_end) {
                 return refuse(&why);
@@ -79,8 +80,8 @@ impl State {
             name => ("sds.drain", format!("sds {name}")),
         };
         let what = match drain.cancel {
-            false => "is drained: it gets no copies any more, and those it has move to other devices",
-            true => "is not drained any more: copies that have not moved stay",
+            false => "is draining: its replicas move to other devices, and it receives no new ones",
+            true => "is no longer draining: replicas that have not moved stay",
         };
         Deed::new(kind, object, what)
     }
@@ -134,12 +135,15 @@ impl State {
             let id = DeviceId(drain.device_id);
             let object = format!("device {id}");
             if !self.devices.contains(id) {
-                return Err(Refusal::new(ErrorCode::NotFound, object, "there is no device of this id"));
+                return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id"));
             }
             return Ok((object, BTreeSet::from([id])));
         }
         if drain.device_id != 0 {
-            return Err(validate::invalid(format!("sds {}", drain.sds), "either an SDS or a device is drained"));
+            return Err(validate::invalid(
+                format!("sds {}", drain.sds),
+                "give either a server or a device to drain, not both",
+            ));
         }
         let id = self.named_sds(&drain.sds)?.id;
         Ok((format!("sds {}", drain.sds), self.devices_of(id).map(|device| device.id).collect()))
@@ -158,7 +162,7 @@ impl State {
             self.pgs_of(pool).filter(|pg| pg.replicas.iter().any(|id| emptied.contains(id))).map(|pg| pg.id).collect();
         let Some(first) = held.first() else { return Ok(()) };
         let before = self.draining_in(pool).any(|device| self.copies_on(device.id) > 0);
-        let or_elsewhere = if before { ", or on devices that are being emptied already" } else { "" };
+        let or_elsewhere = if before { " or on devices that are already draining" } else { "" };
         let (domains, copies) = (placement::fault_domains(rest), row.copies as usize);
         if domains < copies {
             let named = held.iter().take(NAMED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -167,17 +171,19 @@ impl State {
                 more => format!(" and {more} more"),
             };
             return Err(format!(
-                "placement groups {named}{more} of pool {} have a copy there{or_elsewhere}, and {copies} copies that fail apart \
-                 (I5) need as many SDSs or fault sets with a device in service: {domains} would be left; add one first",
+                "pool {} needs devices in service on {copies} servers or fault sets, and {domains} would be \
+                     left (placement groups {named}{more} have a replica there{or_elsewhere}); add a server first",
                 row.name
             ));
         }
         let capacity: u64 = rest.iter().map(|candidate| candidate.capacity.get()).sum();
         if let Some(used) = used.filter(|used| *used > capacity) {
             return Err(format!(
-                "the other devices of pool {} have {capacity} bytes, and its copies hold {used} (placement group {first} and \
-                 {} more have one there{or_elsewhere}); add a device first",
+                "pool {} stores {} in all replicas, and its other devices have only {} (placement group \
+                     {first} and {} more have a replica there{or_elsewhere}); add a device first",
                 row.name,
+                format_size(used),
+                format_size(capacity),
                 held.len() - 1
             ));
         }
@@ -185,9 +191,10 @@ impl State {
             ((capacity / u64::from(row.copies)).saturating_mul(OVERCOMMIT_RATIO), self.space_of(row).provisioned.get());
         if promised > limit {
             return Err(format!(
-                "the volumes of pool {} add up to {promised} bytes, and without it they may have {limit} (over-commit limit); \
-                 add a device first",
-                row.name
+                "pool {} has {} provisioned, and its over-commit limit would drop to {}; add a device first",
+                row.name,
+                format_size(promised),
+                format_size(limit)
             ));
         }
         Ok(())

@@ -33,7 +33,7 @@ impl State {
         match self.fault_set_by_name(&name) {
             Some(set) if set.domain == domain => Ok(set.id),
             Some(_) => {
-                let what = "it is in another domain than the SDS";
+                let what = "it is in a different protection domain than the server";
                 Err(Refusal::new(ErrorCode::Invalid, format!("fault-set {name}"), what))
             }
             None => self.new_fault_set(domain, name),
@@ -55,7 +55,7 @@ impl State {
     pub(super) fn delete_fault_set(&mut self, name: &str) -> Effect {
         let id = self.named_fault_set(name)?.id;
         if let Some(sds) = self.sds_in(id).next() {
-            let what = format!("sds {} is in it; `pflex sds remove` takes it out", sds.name);
+            let what = format!("it contains server {}; remove that first with `pflex sds remove`", sds.name);
             return Err(in_use("fault-set", name, what));
         }
         self.fault_sets.remove(id);

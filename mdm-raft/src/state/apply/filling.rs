@@ -49,10 +49,10 @@ impl State {
             let object = format!("pool {}", pool.name);
             let copies = judge.places.iter().find(|places| places.pool_id == pool.id.get()).map_or(0, |row| row.copies);
             let deed = match pool.no_place {
-                None => Deed::new(PLACES, object, "it lacks no copies any more"),
+                None => Deed::new(PLACES, object, "no replicas are missing any more"),
                 Some(no_place) => {
-                    let copies = if copies == 1 { "1 copy".to_owned() } else { format!("{copies} copies") };
-                    let what = format!("a rebuild cannot go on for {copies}: {}", no_place.words());
+                    let copies = if copies == 1 { "1 replica".to_owned() } else { format!("{copies} replicas") };
+                    let what = format!("the rebuild of {copies} is blocked: {}", no_place.words());
                     Deed::new(PLACES, object, what).severe(Severity::Warning)
                 }
             };
@@ -62,7 +62,7 @@ impl State {
             let (before, pool) = (before.and_then(|pool| pool.filling), now?);
             let object = format!("pool {}", pool.name);
             let (what, severity) = match pool.filling {
-                None => ("it has room again".to_owned(), Severity::Info),
+                None => ("it has enough free space again".to_owned(), Severity::Info),
                 Some(filling) => {
                     let less = before.is_some_and(|before| before.stage > filling.stage);
                     let severity = match filling.stage {

@@ -42,7 +42,7 @@ impl State {
     pub(super) fn set_status_deed(&self, set: &proto::SetComponentStatus) -> Deed {
         let object = format!("{} {}", kind_word(set.kind()), self.component_name(set.kind(), set.id));
         let severity = if set.status() == proto::Status::Active { Severity::Info } else { Severity::Warning };
-        let status = set.status().as_str_name().trim_start_matches("STATUS_");
+        let status = set.status().as_str_name().trim_start_matches("STATUS_").to_lowercase();
         Deed::new("component.status", object, format!("is {status}: {}", set.why)).severe(severity)
     }
 
@@ -67,7 +67,7 @@ impl State {
             format!("{} {}", kind_word(entry.kind()), self.component_name(entry.kind(), entry.id))
         };
         let says = |entry: &proto::SetComponentStatus| {
-            format!("is {}: {}", entry.status().as_str_name().trim_start_matches("STATUS_"), entry.why)
+            format!("is {}: {}", entry.status().as_str_name().trim_start_matches("STATUS_").to_lowercase(), entry.why)
         };
         // Only the entries that this command changed.
         let changed: Vec<_> = set
@@ -254,7 +254,7 @@ fn checked(command: &proto::SetComponentStatus) -> Result<(Component, Status, St
         Ok(proto::Status::Stale) => Status::Stale,
         Ok(proto::Status::Down) => Status::Down,
         Ok(proto::Status::Unspecified) | Err(_) => {
-            return Err(validate::invalid(object, format!("{} is no status", command.status)));
+            return Err(validate::invalid(object, format!("unknown status {}", command.status)));
         }
     };
     Ok((component, status, validate::text(&object, "reason", &command.why)?))

@@ -1,6 +1,7 @@
 //! The cluster's certificate authority (CA), and the single-use join tokens with which processes enter the cluster.
 
 use pflex_common::certificate::Part;
+use pflex_common::display::format_ms;
 use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
 
 use super::{Context, Effect, Refusal, audit::Deed, created, done, validate};
@@ -24,7 +25,7 @@ const FIRST_DOMAIN: &str = "default";
 impl State {
     /// Creates the administrator, CA and default domain of a cluster that is secured from bootstrap.
     pub(super) fn found(&mut self, context: Context, founding: &proto::Founding) -> Result<(), Refusal> {
-        let missing = || validate::invalid("cluster", "its founding has no authority");
+        let missing = || validate::invalid("cluster", "a secured bootstrap needs a certificate authority");
         let create = proto::CreateUser {
             name: founding.user.clone(),
             role: proto::Role::Admin.into(),
@@ -67,9 +68,9 @@ impl State {
             0 => Ok(()),
             left => {
                 let what = format!(
-                    "{MAX_AUTHORITIES} are trusted, and processes may have only certificates of the oldest; try again in {} \
-                     minutes",
-                    left.div_ceil(60_000)
+                    "the maximum of {MAX_AUTHORITIES} CAs are trusted, and processes may still depend on the \
+                         oldest; try again in {}",
+                    format_ms(left.next_multiple_of(60_000))
                 );
                 Err(Refusal::new(ErrorCode::Precondition, "authority", what))
             }
@@ -79,7 +80,7 @@ impl State {
     fn is_next_authority(&self, make: &proto::MakeAuthority) -> Result<(), Refusal> {
         let newest = self.authorities.values().next_back().map_or(0, |authority| authority.generation.0);
         if newest.checked_add(1) != Some(make.generation) {
-            let what = format!("authority {newest} signs; another was made meanwhile");
+            let what = format!("another rotation ran at the same time: the signing CA is now number {newest}");
             return Err(Refusal::new(ErrorCode::Stale, "authority", what));
         }
         if make.certificate.is_empty()
@@ -88,17 +89,17 @@ impl State {
         {
             return Err(validate::invalid(
                 "authority",
-                format!("certificate and key have 1 to {MAX_TEXT_BYTES} bytes"),
+                format!("the certificate and the key must each have 1 to {MAX_TEXT_BYTES} bytes"),
             ));
         }
         if make.between.len() > MAX_BETWEEN_BYTES {
-            return Err(validate::limit("authority", MAX_BETWEEN_BYTES, "bytes of certificates by others"));
+            return Err(validate::limit("authority", MAX_BETWEEN_BYTES, "bytes of cross-signed certificates"));
         }
         Ok(())
     }
 
     pub(super) fn make_authority_deed(make: &proto::MakeAuthority) -> Deed {
-        let what = format!("authority {} signs the certificates of processes from now on", make.generation);
+        let what = format!("certificate authority {} now signs the certificates of all processes", make.generation);
         Deed::new("cluster.authority", "cluster", what)
     }
 
@@ -107,19 +108,19 @@ impl State {
         let (generation, object) = (Generation(drop.generation), format!("authority {}", drop.generation));
         let newest = self.authorities.values().next_back().map(|newest| (newest.generation, newest.since));
         let Some((newest, since)) = newest.filter(|_| self.authorities.contains(generation)) else {
-            let what = "there is none of this number; `pflex cluster authority list` shows those there are";
+            let what = "no CA has this number; see `pflex cluster authority list`";
             return Err(Refusal::new(ErrorCode::NotFound, object, what));
         };
         if newest == generation {
-            let what = "it signs; `pflex cluster authority rotate` makes another first";
+            let what = "it is the signing CA; run `pflex cluster authority rotate` first";
             return Err(Refusal::new(ErrorCode::InUse, object, what));
         }
         let left = overlap_left(since, context);
         if left > 0 && !drop.force {
             let what = format!(
-                "processes may have no certificate of authority {} yet; in {} minutes all that run have one",
+                "some processes may not have a certificate from CA {} yet; try again in {}",
                 newest.0,
-                left.div_ceil(60_000)
+                format_ms(left.next_multiple_of(60_000))
             );
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
@@ -128,7 +129,7 @@ impl State {
     }
 
     pub(super) fn drop_authority_deed(drop: &proto::DropAuthority) -> Deed {
-        let what = format!("authority {} is trusted no more", drop.generation);
+        let what = format!("certificate authority {} is no longer trusted", drop.generation);
         Deed::new("cluster.authority", "cluster", what)
     }
 
@@ -139,8 +140,7 @@ impl State {
             (_, "") => String::new(),
             (Part::Mdm, name) => {
                 self.mdm_named(name).ok_or_else(|| {
-                    let what =
-                        "no MDM has it; one that is new gets its number when it joins, and its token has no name";
+                    let what = "no MDM has this name; for a new MDM, create the token without a name";
                     Refusal::new(ErrorCode::NotFound, name, what)
                 })?;
                 name.to_owned()
@@ -148,7 +148,7 @@ impl State {
             (Part::Sds | Part::Sdc | Part::Mgmt, name) => validate::name(part.word(), name)?,
         };
         if part != Part::Sds && !(create.domain.is_empty() && create.fault_set.is_empty()) {
-            return Err(validate::invalid("join token", "only an sds is in a domain and a fault set"));
+            return Err(validate::invalid("join token", "only a server (sds) has a protection domain and a fault set"));
         }
         if !create.domain.is_empty() {
             self.domain_or_only(&create.domain)?;
@@ -157,12 +157,12 @@ impl State {
             validate::name("fault-set", &create.fault_set)?;
         }
         if create.valid_ms == 0 || create.valid_ms > MAX_JOIN_TOKEN_MS {
-            let what = format!("its time must be above 0 and at most {} days", MAX_JOIN_TOKEN_MS / 86_400_000);
+            let what = format!("its lifetime must be above 0 and at most {} days", MAX_JOIN_TOKEN_MS / 86_400_000);
             return Err(validate::invalid("join token", what));
         }
         if self.authorities.is_empty() {
-            let what = "the cluster has no authority of its own, whose certificates they would get";
-            return Err(Refusal::new(ErrorCode::Precondition, "join tokens", what));
+            let what = "this cluster has no certificate authority; run `pflex cluster secure` first";
+            return Err(Refusal::new(ErrorCode::Precondition, "join token", what));
         }
         let is_over = |token: &&JoinToken| token.until <= context.log_time && token.console().is_none();
         let over: Vec<JoinTokenId> = self.join_tokens.values().filter(is_over).map(|token| token.id).collect();
@@ -190,13 +190,13 @@ impl State {
     pub(super) fn create_join_token_deed(create: &proto::CreateJoinToken) -> Deed {
         let word = Part::from_log(create.part()).map_or("process", Part::word);
         let name = if create.name.is_empty() { String::new() } else { format!(" {}", create.name) };
-        Deed::new("join-token.create", "cluster", format!("made a token with which {word}{name} can join"))
+        Deed::new("join-token.create", "cluster", format!("created a join token for {word}{name}"))
     }
 
     pub(super) fn delete_join_token(&mut self, delete: &proto::DeleteJoinToken) -> Effect {
         let id = JoinTokenId(delete.id);
         if !self.join_tokens.contains(id) {
-            let what = "there is none of this number; `pflex cluster join-token list` shows those there are";
+            let what = "no join token has this id; see `pflex cluster join-token list`";
             return Err(Refusal::new(ErrorCode::NotFound, format!("join token {}", id.0), what));
         }
         self.join_tokens.remove(id);
@@ -204,7 +204,7 @@ impl State {
     }
 
     pub(super) fn delete_join_token_deed() -> Deed {
-        Deed::new("join-token.delete", "cluster", "deleted a token; nobody joins with it")
+        Deed::new("join-token.delete", "cluster", "deleted a join token")
     }
 
     /// Admits a process in the role that its token grants. A retry by the same process changes nothing and gets the
@@ -250,12 +250,16 @@ impl State {
 
     /// Binds a new MDM's id to its store (S18). The MDM becomes a Raft member once it runs.
     fn joins_as_mdm(&mut self, join: &proto::Join) -> Result<u64, Refusal> {
-        let missing = || validate::invalid("join", "an mdm needs a number and a store");
+        let missing = || validate::invalid("join", "an MDM needs an id and a store");
         let given = join.mdm.as_ref().filter(|mdm| mdm.id != 0).ok_or_else(missing)?;
         let store = StoreUuid::from_slice(&given.store).map_err(|_| missing())?;
         let mut stores = self.mdm_stores();
         if stores.insert(MdmId(given.id), store).is_some() {
-            return Err(Refusal::new(ErrorCode::Stale, format!("mdm {}", given.id), "the number was taken meanwhile"));
+            return Err(Refusal::new(
+                ErrorCode::Stale,
+                format!("mdm {}", given.id),
+                "another MDM has just taken this id",
+            ));
         }
         if stores.len() > MAX_MDM_IDS {
             return Err(validate::limit("mdm", MAX_MDM_IDS, "ids"));
@@ -283,7 +287,7 @@ impl State {
             Ok(Answer::Created(created)) => Ok(created.id),
             Ok(_) => Err(Refusal::new(ErrorCode::Invalid, "join", "nothing was created")),
             Err(refusal) if refusal.code == ErrorCode::AlreadyExists && !if_not_exists => {
-                let what = format!("{}; if it is this one, let its token name it: `--name`", refusal.what);
+                let what = format!("{}; to replace that one, create the join token with `--name`", refusal.what);
                 Err(Refusal { what, ..refusal })
             }
             Err(refusal) => Err(refusal),
@@ -313,7 +317,7 @@ impl State {
             Part::Mgmt => self.console_named(name).is_none(),
         };
         let names = (1_u64..).map(|n| format!("{part}{n}"));
-        names.into_iter().find(is_free).expect("there are more numbers than components")
+        names.into_iter().find(is_free).expect("the sequence of names is unbounded")
     }
 }
 
@@ -333,7 +337,7 @@ impl FromLog for Part {
 }
 
 fn part(object: &str, part: proto::Part) -> Result<Part, Refusal> {
-    Part::from_log(part).ok_or_else(|| validate::invalid(object, "it is for an mdm, an sds, an sdc or an mgmt"))
+    Part::from_log(part).ok_or_else(|| validate::invalid(object, "its type must be mdm, sds, sdc or mgmt"))
 }
 
 fn hash(bytes: &[u8]) -> Result<TokenHash, Refusal> {

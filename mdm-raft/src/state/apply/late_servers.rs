@@ -122,8 +122,8 @@ impl State {
         let missing = self.missing_servers(pool).into_iter().filter_map(|sds| self.sds.get(sds));
         let missing: Vec<String> = missing.map(|sds| sds.name.clone()).collect();
         format!(
-            "pool {} is waiting for {}, which may have newer data than the servers that are here; start them, or give them up \
-             a second time with `pflex cluster end-recovery --without {}`",
+            "pool {} is waiting for {}, which may have newer data than the servers that have returned; start \
+                 them, or continue without them with `pflex cluster end-recovery --without {}`",
             self.pools.get(pool).map_or("", |pool| &pool.name),
             listed(&missing),
             missing.join(" --without ")

@@ -16,8 +16,8 @@ impl State {
     pub(super) fn move_leads(&mut self, command: &proto::MoveLeads) -> Effect {
         let pool = PoolId(command.pool_id);
         let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
-        let object = object
-            .ok_or_else(|| Refusal::new(ErrorCode::NotFound, format!("pool #{pool}"), "there is no pool of this id"))?;
+        let object =
+            object.ok_or_else(|| Refusal::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id"))?;
         if command.moves.len() > MAX_MOVES {
             return Err(validate::limit(object, MAX_MOVES, "moves in one command"));
         }
@@ -52,16 +52,16 @@ impl State {
         }
         match config.primary {
             // This also covers a recovery (S19) and a frozen placement group (S12).
-            None => return Err("nobody serves it".to_owned()),
-            Some(primary) if primary == to => return Err(format!("device {to} leads it already")),
+            None => return Err("it has no primary".to_owned()),
+            Some(primary) if primary == to => return Err(format!("device {to} is already its primary")),
             Some(_) => {}
         }
-        let member = config.member(to).ok_or_else(|| format!("its copy on device {to} is not in sync"))?;
+        let member = config.member(to).ok_or_else(|| format!("its replica on device {to} is out of sync"))?;
         if !self.is_alive(member) {
-            return Err(format!("{member} is out of service"));
+            return Err(format!("{member} is down"));
         }
         if self.is_in_maintenance(member.sds) {
-            return Err(format!("{} is in maintenance", self.sds_label(member.sds)));
+            return Err(format!("{} is in maintenance", self.server_phrase(member.sds)));
         }
         Ok(to)
     }

@@ -21,7 +21,7 @@ impl State {
             let code = CredentialId(open.code_id);
             let invited = self.credentials.get(code).filter(|code| code.kind == CredentialKind::Code);
             if invited.is_none_or(|code| code.user != user || code.is_over(context.log_time)) {
-                return Err(Refusal::new(ErrorCode::NotFound, "code", "it was used already, or its time is over"));
+                return Err(Refusal::new(ErrorCode::NotFound, "code", "it has expired or was already used"));
             }
             self.credentials.remove(code);
         }
@@ -51,7 +51,7 @@ impl State {
         let (id, hash, now) = (CredentialId(refresh.id), hash(&refresh.access_hash)?, context.log_time);
         let login = self.credentials.get(id).filter(|login| !login.is_over(now)).map(|login| &login.kind);
         let Some(CredentialKind::Login { refresh, begun, .. }) = login.cloned() else {
-            return Err(Refusal::new(ErrorCode::NotFound, "login", "it has ended; log in again"));
+            return Err(Refusal::new(ErrorCode::NotFound, "login", "it has expired; log in again"));
         };
         let until = after(now, LOGIN_IDLE_MS).min(after(begun, LOGIN_LIFE_MS));
         self.credentials.update(id, |login| {
@@ -105,7 +105,7 @@ impl State {
     }
 
     pub(super) fn delete_key_deed(delete: &proto::DeleteKey) -> Deed {
-        Deed::new("key.delete", format!("key {}", delete.name), "deleted; it lets nobody in any more")
+        Deed::new("key.delete", format!("key {}", delete.name), "deleted")
     }
 
     pub(super) fn create_login_code(&mut self, context: Context, create: &proto::CreateLoginCode) -> Effect {
@@ -150,7 +150,7 @@ impl State {
         }
         match self.users.get(UserId(id)) {
             Some(user) if !user.disabled => Ok(Some(user.id)),
-            Some(_) | None => Err(Refusal::new(ErrorCode::NotFound, "user", "it is gone or disabled")),
+            Some(_) | None => Err(Refusal::new(ErrorCode::NotFound, "user", "it was deleted or is disabled")),
         }
     }
 

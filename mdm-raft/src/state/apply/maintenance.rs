@@ -34,13 +34,13 @@ impl State {
         let id = self.named_sds(&enter.name)?.id;
         let object = format!("sds {}", enter.name);
         if self.is_recovering() {
-            let what = "the recovery after a restore is not over; who has which copy is known only then";
+            let what = "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         let since = Moment { revision: context.revision, at: context.log_time, wall_ms: context.wall_time_ms };
         let preparing = self.sds.get(id).is_some_and(Sds::is_preparing);
         if enter.prepared && !preparing {
-            return Err(Refusal::new(ErrorCode::Stale, object, "it is not being prepared for maintenance any more"));
+            return Err(Refusal::new(ErrorCode::Stale, object, "it is no longer being prepared for maintenance"));
         }
         if enter.protected && !enter.prepared {
             self.prepare_maintenance(id, since, &enter.used)
@@ -73,9 +73,12 @@ impl State {
     pub(super) fn enter_maintenance_deed(&self, enter: &proto::EnterMaintenance) -> Deed {
         let sds = self.sds_by_name(&enter.name);
         let what = match sds.map_or((false, false), |sds| (sds.is_preparing(), sds.protected.is_some())) {
-            (true, _) => "is prepared for maintenance: its copies move to other devices first",
-            (false, true) => "is in maintenance, and every group has all of its copies elsewhere",
-            (false, false) => "is in maintenance: it leads no group, and its copies keep their places while it is away",
+            (true, _) => "is draining for protected maintenance: its replicas move to other devices first",
+            (false, true) => "is in maintenance; all its replicas have moved to other servers",
+            (false, false) => {
+                "is in maintenance: its primaries move to other servers, and its replicas are not rebuilt while it \
+                 is down"
+            }
         };
         Deed::new("sds.maintenance", format!("sds {}", enter.name), what)
     }
@@ -85,7 +88,9 @@ impl State {
         let devices: BTreeSet<DeviceId> = self.devices_of(id).map(|device| device.id).collect();
         let copies = self.copies_of(id);
         if copies > 0 && self.is_in_maintenance(id) {
-            return Err(format!("it is in maintenance and {copies} copies keep their places there; exit that first"));
+            return Err(format!(
+                "it is in maintenance and still holds {copies} replicas; run `pflex sds maintenance exit` first"
+            ));
         }
         self.can_do_without(&devices, used, Self::candidates)?;
         if self.sds.get(id).is_some_and(|sds| sds.protected.is_none()) {
@@ -131,7 +136,7 @@ impl State {
     }
 
     pub(super) fn exit_maintenance_deed(exit: &proto::ExitMaintenance) -> Deed {
-        Deed::new("sds.maintenance", format!("sds {}", exit.name), "is not in maintenance any more")
+        Deed::new("sds.maintenance", format!("sds {}", exit.name), "is no longer in maintenance")
     }
 
     /// Returns the number of replicas assigned to an SDS.
@@ -172,7 +177,7 @@ fn needed(alone: &[PgId]) -> String {
     };
     let groups = if alone.len() == 1 { "placement group" } else { "placement groups" };
     format!(
-        "{groups} {named}{more} would have no in-sync copy in service on an SDS that is not in maintenance; wait until \
-         their other copies are in sync (`pflex rebuild list`)"
+        "{groups} {named}{more} would have no in-sync replica on an active server; wait until the other \
+             replicas are in sync (`pflex rebuild list`)"
     )
 }

@@ -115,7 +115,8 @@ impl State {
     pub fn apply(&mut self, revision: Revision, log_time: LogTime, command: &Command) -> Applied {
         assert!(
             command.version <= COMMAND_VERSION,
-            "log entry {revision} has command version {}, this binary knows {COMMAND_VERSION}: run a newer one",
+            "log entry {revision} has command version {}, but this binary supports only {COMMAND_VERSION}; \
+                 upgrade this MDM",
             command.version
         );
         let position = self.position();
@@ -250,7 +251,7 @@ impl State {
             Body::SignWithSecret(sign) => self.sign_with_secret(context, sign),
             Body::DropSecret(drop) => self.drop_secret(context, drop),
             Body::CreateSnapshot(_) | Body::SetSnapshotState(_) => {
-                let what = "this command is of a build that took no snapshots; `BeginCut` takes them";
+                let what = "this snapshot command is obsolete; use `BeginCut`";
                 Err(Refusal::new(ErrorCode::Invalid, "snapshot", what))
             }
             Body::BeginCut(begin) => self.begin_cut(context, command, begin),

@@ -38,24 +38,24 @@ impl State {
     pub(super) fn move_copies(&mut self, context: Context, command: &proto::MoveCopies) -> Effect {
         let pool = PoolId(command.pool_id);
         let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
-        let object = object
-            .ok_or_else(|| Refusal::new(ErrorCode::NotFound, format!("pool #{pool}"), "there is no pool of this id"))?;
+        let object =
+            object.ok_or_else(|| Refusal::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id"))?;
         let kind = command.kind();
         if kind == proto::MoveKind::Unspecified {
-            return Err(validate::invalid(object, "it does not say why copies move"));
+            return Err(validate::invalid(object, "the kind of replica move is missing"));
         }
         if command.moves.len() > MAX_MOVES {
             return Err(validate::limit(object, MAX_MOVES, "moves in one command"));
         }
         if self.is_recovering() {
             // S19: replica locations are known only when the recovery ends.
-            return Err(Refusal::new(ErrorCode::Precondition, object, "the recovery after a restore is not over"));
+            return Err(Refusal::new(ErrorCode::Precondition, object, "the cluster is recovering from a backup"));
         }
         if kind == proto::MoveKind::Balance {
             let wanted = self.open_job(pool, JobKind::Rebalance).is_some();
             if !wanted && self.pools.get(pool).is_some_and(|pool| pool.left_alone) {
                 // These moves were planned before an operator cancelled the rebalance.
-                return Err(Refusal::new(ErrorCode::Precondition, object, "its rebalance was ended by an operator"));
+                return Err(Refusal::new(ErrorCode::Precondition, object, "an operator cancelled its rebalance"));
             }
             self.plan_says(context, pool, command.left);
         }
@@ -107,7 +107,11 @@ impl State {
                 self.owes_nothing(pool, |_| true);
             }
             (false, _) if self.is_recovering() => {
-                return Err(Refusal::new(ErrorCode::Precondition, object, "the recovery after a restore is not over"));
+                return Err(Refusal::new(
+                    ErrorCode::Precondition,
+                    object,
+                    "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`",
+                ));
             }
             // A rebalance is already running, or is being cancelled and now resumes.
             (false, Some(job)) => {
@@ -121,7 +125,7 @@ impl State {
             }
             (false, None) => {
                 let (moment, left) = (moment(context), rebalance.planned);
-                self.begin_rebalance(pool, left, moment, "asked for by an operator");
+                self.begin_rebalance(pool, left, moment, "requested by an operator");
             }
         }
         super::done(pool.get())
@@ -129,8 +133,8 @@ impl State {
 
     pub(super) fn rebalance_deed(rebalance: &proto::Rebalance) -> Deed {
         let what = match rebalance.cancel {
-            false => format!("is rebalanced: {} to move", counted_copies(rebalance.planned)),
-            true => "is not rebalanced any more: copies that have not moved stay".to_owned(),
+            false => format!("rebalance requested: {} to move", counted_copies(rebalance.planned)),
+            true => "rebalance cancelled: replicas that have not moved stay".to_owned(),
         };
         Deed::new("pool.rebalance", format!("pool {}", rebalance.pool), what)
     }
@@ -143,7 +147,7 @@ impl State {
             }
             Some(_) => {}
             None => {
-                self.begin_rebalance(pool, left, moment(context), "devices hold more than their shares of the pool")
+                self.begin_rebalance(pool, left, moment(context), "some devices hold more than their share of the pool")
             }
         }
     }
@@ -156,12 +160,12 @@ impl State {
             return Err(format!("the epoch is {}, not {}", pg.config.epoch, step.expected_epoch));
         }
         if pg.config.primary.is_none() {
-            return Err("nobody serves it, so nobody could fill a new copy".to_owned());
+            return Err("it has no primary to resync a new replica".to_owned());
         }
         let place = pg.replicas.iter().position(|device| *device == from);
-        let place = place.ok_or_else(|| format!("device {from} has no copy to give up"))?;
+        let place = place.ok_or_else(|| format!("device {from} has no replica of it"))?;
         if let Some(sds) = self.sds_of(from).filter(|sds| self.is_in_maintenance(*sds)) {
-            return Err(format!("{} is in maintenance: its copies keep their places", self.sds_label(sds)));
+            return Err(format!("{} is in maintenance, so its replicas do not move", self.server_phrase(sds)));
         }
         match kind {
             proto::MoveKind::Lost => self.is_lost_from(pg, from)?,
@@ -170,7 +174,7 @@ impl State {
                 match (pg.newcomer() == Some(from), to == DeviceId(0)) {
                     (true, true) => return Ok(pg.called_off()),
                     (false, true) => return Ok(pg.homes()),
-                    (true, false) => return Err(format!("its copy on device {from} is part of a move already")),
+                    (true, false) => return Err(format!("its replica on device {from} is already part of a move")),
                     (false, false) => {}
                 }
             }
@@ -180,23 +184,23 @@ impl State {
         }
         let target = self.devices.get(to).ok_or_else(|| format!("there is no device {to}"))?;
         if !target.alive || target.pool != Some(id.pool) {
-            return Err(format!("device {to} is out of service or of another pool"));
+            return Err(format!("device {to} is down or in another pool"));
         }
         if self.is_in_maintenance(target.sds) {
-            return Err(format!("device {to} is on an SDS in maintenance"));
+            return Err(format!("device {to} is on a server in maintenance"));
         }
         if target.draining.is_some() {
-            return Err(format!("device {to} is being drained"));
+            return Err(format!("device {to} is draining"));
         }
         if to == from {
-            return Err(format!("device {to} is where that copy is"));
+            return Err(format!("device {to} already holds that replica"));
         }
         let others = || pg.replicas.iter().copied().filter(|device| *device != from);
         let domain = self.domain_of(target);
         // I5 also applies to lost replicas, because their devices may return.
         if let Some(other) = others().find(|other| self.devices.get(*other).map(|d| self.domain_of(d)) == Some(domain))
         {
-            return Err(format!("device {to} fails together with device {other}, which has a copy (I5)"));
+            return Err(format!("device {to} shares a fault domain with device {other}, which has a replica (I5)"));
         }
         let mut homes = pg.homes();
         match kind {
@@ -211,16 +215,16 @@ impl State {
 
     fn is_lost_from(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
         if pg.config.member(from).is_some() {
-            return Err(format!("its copy on device {from} is in sync"));
+            return Err(format!("its replica on device {from} is in sync"));
         }
         if pg.is_complete_on(from) {
             return Err(format!(
-                "its copy on device {from} has everything until epoch {} is activated",
+                "its replica on device {from} has all acknowledged writes until epoch {} is activated",
                 pg.config.epoch
             ));
         }
         if pg.leaving == Some(from) || pg.newcomer() == Some(from) {
-            return Err(format!("its copy on device {from} is part of a move already"));
+            return Err(format!("its replica on device {from} is already part of a move"));
         }
         // A returning device does not raise the epoch of a PG where it is out of sync, so the planner may have missed
         // it.
@@ -233,13 +237,13 @@ impl State {
     /// Checks that the replica on `from` is on a live device and still needs a resync.
     fn is_not_filled_on(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
         if pg.config.member(from).is_some() || pg.is_complete_on(from) {
-            return Err(format!("its copy on device {from} has everything"));
+            return Err(format!("its replica on device {from} has all acknowledged writes"));
         }
         if pg.leaving == Some(from) {
-            return Err(format!("its copy on device {from} is part of a move already"));
+            return Err(format!("its replica on device {from} is already part of a move"));
         }
         if !self.devices.get(from).is_some_and(|device| device.alive) {
-            return Err(format!("device {from} is out of service"));
+            return Err(format!("device {from} is down"));
         }
         Ok(())
     }
@@ -254,17 +258,17 @@ impl State {
     /// Checks that a live replica may start moving to another device.
     fn may_leave(&self, pg: &Pg, kind: proto::MoveKind, from: DeviceId) -> Result<(), String> {
         if pg.leaving.is_some() {
-            return Err("another copy of it is moving".to_owned());
+            return Err("another of its replicas is moving".to_owned());
         }
         if !pg.config.member(from).is_some_and(|member| self.is_alive(member)) {
-            return Err(format!("its copy on device {from} is not in sync or not in service"));
+            return Err(format!("its replica on device {from} is out of sync or down"));
         }
         if !pg.is_whole() {
-            return Err("it lacks a copy, which is filled first".to_owned());
+            return Err("it lacks a replica, which is rebuilt first".to_owned());
         }
         match (kind, self.is_draining(from)) {
-            (proto::MoveKind::Drain, false) => Err(format!("device {from} is not being drained")),
-            (proto::MoveKind::Balance, true) => Err(format!("device {from} is being drained")),
+            (proto::MoveKind::Drain, false) => Err(format!("device {from} is not draining")),
+            (proto::MoveKind::Balance, true) => Err(format!("device {from} is draining")),
             _ => Ok(()),
         }
     }

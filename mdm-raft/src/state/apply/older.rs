@@ -23,7 +23,7 @@ impl State {
         let in_sync = Some(others(&pg.config.in_sync)).filter(|others| !others.is_empty());
         let rest = in_sync.unwrap_or_else(|| others(&pg.holders));
         if rest.is_empty() {
-            return Err(format!("device {older} has the only copy that counts"));
+            return Err(format!("device {older} has the only in-sync replica"));
         }
         self.pgs.update(id, |pg| pg.no_holder(older));
         let Some(pg) = self.pgs.get(id) else { return Ok(()) };

@@ -371,7 +371,7 @@ impl State {
         if proposer.is_some_and(|member| member.sds == sds && self.is_alive(member)) {
             Ok(pg)
         } else {
-            Err(format!("sds {sds} is not its primary"))
+            Err(format!("server {sds} is not its primary"))
         }
     }
 
@@ -423,15 +423,15 @@ impl State {
                 continue;
             }
             if !pg.replicas.contains(&member.device) {
-                return Err(format!("device {} has no copy to keep", member.device));
+                return Err(format!("device {} is not assigned a replica", member.device));
             }
             // S11: only an activated primary can resync a replica.
             if !pg.is_activated() {
-                return Err(format!("epoch {} is not activated, so nobody can have joined", config.epoch));
+                return Err(format!("epoch {} is not activated, so no replica can have joined", config.epoch));
             }
             // A joining replica is valid only in the incarnation that was resynced (S2).
             if self.present_life(member.device) != Some(*member) || !self.is_alive(member) {
-                return Err(format!("{member} is not that device's present life, or it is lost"));
+                return Err(format!("{member} is down or not the device's current incarnation"));
             }
         }
         let primary = match raw.primary_device_id {
@@ -440,7 +440,7 @@ impl State {
         };
         match primary.and_then(|device| in_sync.iter().find(|member| member.device == device)) {
             Some(member) if self.is_alive(member) => Ok((in_sync.clone(), member.device)),
-            Some(member) => Err(format!("the proposed primary, {member}, is lost")),
+            Some(member) => Err(format!("the proposed primary, {member}, is down")),
             None => Err("the proposed primary is not in the proposed set".to_owned()),
         }
     }
@@ -450,9 +450,9 @@ impl State {
         let object = format!("sds {sds}");
         let process = validate::process(&object, raw)?;
         let row = self.sds.get(sds);
-        let row = row.ok_or_else(|| Refusal::new(ErrorCode::NotFound, &object, "there is no SDS of this id"))?;
+        let row = row.ok_or_else(|| Refusal::new(ErrorCode::NotFound, &object, "no server has this id"))?;
         if row.registration.as_ref().is_some_and(Registration::is_void) {
-            let what = "the cluster was restored from a backup; it registers first";
+            let what = "the cluster was restored from a backup; register again first";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if row.runs(process) {

@@ -4,6 +4,7 @@
 //! even across leader changes. Expired snapshots are deleted by the `EndCut` that creates the new ones, never earlier.
 //! `upkeep::schedules` decides when to propose a run.
 
+use pflex_common::display::format_ms;
 use pflex_proto::{
     ids::{LogTime, VolumeId},
     reference,
@@ -97,12 +98,18 @@ impl State {
         };
         let object = format!("schedule {name}");
         if name.len() > MAX_POLICY_NAME_BYTES {
-            let what =
-                format!("its name has at most {MAX_POLICY_NAME_BYTES} bytes, because its snapshots are called NAME.N");
+            let what = format!(
+                "its name must have at most {MAX_POLICY_NAME_BYTES} bytes, because its snapshots are called \
+                     NAME.N"
+            );
             return Err(validate::invalid(object, what));
         }
         if set.every_minutes == 0 || set.every_minutes > MAX_EVERY_MINUTES {
-            let what = format!("every {} minutes; give 1 to {MAX_EVERY_MINUTES}", set.every_minutes);
+            let what = format!(
+                "the interval must be from 1 minute to {}, got {}",
+                format_minutes(MAX_EVERY_MINUTES),
+                format_minutes(set.every_minutes)
+            );
             return Err(validate::invalid(object, what));
         }
         let all = set.keep.iter().map(|keep| *keep as usize).fold(0, usize::saturating_add);
@@ -110,8 +117,8 @@ impl State {
         let most = MAX_SNAPSHOTS_PER_VOLUME - 1;
         if set.keep.is_empty() || set.keep.contains(&0) || set.keep.len() > MAX_POLICY_LEVELS || all > most {
             let what = format!(
-                "{all} snapshots in {} levels; give 1 to {MAX_POLICY_LEVELS} levels with 1 snapshot or more each, and \
-                 {most} altogether at most",
+                "the retention must have 1 to {MAX_POLICY_LEVELS} levels of at least 1 snapshot each, and at \
+                     most {most} snapshots in total; got {all} snapshots in {} levels",
                 set.keep.len()
             );
             return Err(validate::invalid(object, what));
@@ -131,7 +138,7 @@ impl State {
 
     pub(super) fn set_policy_deed(set: &proto::SetPolicy) -> Deed {
         let keep = set.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        let mut what = format!("a snapshot each {} minutes, of which {keep} stay", set.every_minutes);
+        let mut what = format!("takes a snapshot every {} and keeps {keep}", format_minutes(set.every_minutes));
         if let Some(Ok(calendar)) = set.calendar.as_ref().map(|it| Calendar::parse(&it.at, &it.on, &it.time_zone)) {
             what += format!("; at {} {} {}", calendar.at(), calendar.time_zone, calendar.on()).trim_end();
         }
@@ -161,7 +168,7 @@ impl State {
         }
         let policy = self.named_policy(&follow.policy)?.id;
         if frozen {
-            let what = "it is a snapshot and never changes; a schedule is for what is written";
+            let what = "it is a read-only snapshot; only writable volumes can be on a schedule";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if self.followers(policy).filter(|other| other.id != id).count() >= MAX_CUT_VOLUMES {
@@ -173,8 +180,8 @@ impl State {
 
     pub(super) fn follow_policy_deed(follow: &proto::FollowPolicy) -> Deed {
         let what = match follow.policy.as_str() {
-            "" => "follows no schedule any more".to_owned(),
-            policy => format!("follows schedule {policy}"),
+            "" => "removed from its schedule".to_owned(),
+            policy => format!("added to schedule {policy}"),
         };
         Deed::new("volume.schedule", format!("volume {}", follow.volume), what)
     }
@@ -188,10 +195,14 @@ impl State {
             return Err(Refusal::new(ErrorCode::NotFound, object, "it was deleted"));
         };
         if minute <= policy.last {
-            return Err(Refusal::new(ErrorCode::Stale, object, format!("its tick of minute {} has run", minute.0)));
+            return Err(Refusal::new(
+                ErrorCode::Stale,
+                object,
+                format!("its run of minute {} has already happened", minute.0),
+            ));
         }
         if policy.due(Minute::of(context.log_time)) != Some(minute) {
-            let what = format!("minute {} is not its newest tick that is due", minute.0);
+            let what = format!("minute {} is not its latest due run", minute.0);
             return Err(validate::invalid(object, what));
         }
         self.may_begin_cuts()?;
@@ -225,13 +236,10 @@ impl State {
         let mut what = format!("snapshots of {} are being taken", counted(taken.len(), "volume"));
         if !left.is_empty() {
             let names: Vec<String> = left.iter().map(|volume| volume.name.clone()).collect();
-            what = format!("{what}; none of {}, because that is not possible now", listed(&names));
+            what = format!("{what}; skipped {}, which cannot be snapshotted now", listed(&names));
         }
         if missed > 0 {
-            what = format!(
-                "{what}; {} before it did not run",
-                counted(usize::try_from(missed).unwrap_or(usize::MAX), "tick")
-            );
+            what = format!("{what}; missed {}", counted(usize::try_from(missed).unwrap_or(usize::MAX), "earlier run"));
         }
         let severity = if left.is_empty() && missed == 0 { Severity::Info } else { Severity::Warning };
         Deed::new("schedule.tick", format!("schedule {name}"), what).severe(severity)
@@ -289,4 +297,8 @@ impl State {
         };
         Some(Obstacle { why, is_lasting: is_full || refusal.code != ErrorCode::Precondition })
     }
+}
+
+fn format_minutes(minutes: u32) -> String {
+    format_ms(u64::from(minutes) * 60_000)
 }

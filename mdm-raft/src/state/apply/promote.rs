@@ -26,7 +26,8 @@ impl State {
             Some(before) if before.device == device => return done(u64::from(device.get())),
             Some(before) => {
                 let what = format!(
-                    "the copy on device {} is being promoted; give that up first: `pflex pg unfreeze`",
+                    "the replica on device {} is already being promoted; cancel that first with `pflex pg \
+                         unfreeze`",
                     before.device
                 );
                 return Err(Refusal::new(ErrorCode::Precondition, format!("pg {id}"), what));
@@ -43,7 +44,7 @@ impl State {
     pub(super) fn freeze_pg_deed(&self, freeze: &proto::FreezePg) -> Deed {
         let object = self.group_label(&freeze.pool, freeze.index);
         let what = format!(
-            "frozen: the copy on device {} is to be promoted; no tokens for pool {} meanwhile",
+            "frozen for a forced promotion of the replica on device {}; pool {} issues no IO tokens meanwhile",
             freeze.device_id, freeze.pool
         );
         Deed::new("pg.freeze", object, what).severe(Severity::Critical)
@@ -57,7 +58,7 @@ impl State {
         validate::text(&format!("pg {id}"), "reason", &promote.why_safe)?;
         let waited = Freeze { device, at: Revision(promote.frozen_at) };
         if self.freeze_of(id) != Some(waited) {
-            let what = format!("it is not frozen for device {device}, or was frozen anew; freeze it first");
+            let what = format!("it is not frozen for device {device}, or was frozen again since; freeze it first");
             return Err(Refusal::new(ErrorCode::Precondition, format!("pg {id}"), what));
         }
         self.promotable(id, device)?;
@@ -78,8 +79,8 @@ impl State {
     pub(super) fn promote_pg_deed(&self, promote: &proto::PromotePg) -> Deed {
         let object = self.group_label(&promote.pool, promote.index);
         let what = format!(
-            "promoted by force to its copy on {}: whatever only {} had is lost; {}",
-            self.device_label(DeviceId(promote.device_id)),
+            "forced promotion of the replica on {}: writes that only {} had are lost; {}",
+            self.device_phrase(DeviceId(promote.device_id)),
             self.given_up(),
             promote.why_safe
         );
@@ -97,7 +98,7 @@ impl State {
 
     pub(super) fn unfreeze_pg_deed(&self, unfreeze: &proto::UnfreezePg) -> Deed {
         let object = self.group_label(&unfreeze.pool, unfreeze.index);
-        Deed::new("pg.unfreeze", object, "the forced promotion was given up").severe(Severity::Warning)
+        Deed::new("pg.unfreeze", object, "the forced promotion was cancelled").severe(Severity::Warning)
     }
 
     /// Unfreezes a PG if it is frozen.
@@ -135,19 +136,22 @@ impl State {
         let refuse = |what: String| Err(Refusal::new(ErrorCode::Precondition, object.clone(), what));
         if self.is_recovering() {
             return refuse(
-                "the cluster was restored from a backup; `pflex cluster end-recovery` comes first".to_owned(),
+                "the cluster is recovering from a backup; run `pflex cluster end-recovery` first".to_owned(),
             );
         }
         let Some(pg) = self.pgs.get(id) else { return refuse("there is no such placement group".to_owned()) };
         if let Some(primary) = pg.config.primary {
-            return refuse(format!("its copy on device {primary} is in sync and alive; nothing need be lost"));
+            return refuse(format!("it needs no promotion: its replica on device {primary} is in sync and in service"));
         }
         if !pg.replicas.contains(&device) {
             let replicas: Vec<String> = pg.replicas.iter().map(ToString::to_string).collect();
-            return refuse(format!("device {device} has no copy of it; devices {} have", replicas.join(", ")));
+            return refuse(format!(
+                "device {device} has no replica of it; its replicas are on devices {}",
+                replicas.join(", ")
+            ));
         }
         if !self.devices.get(device).is_some_and(|device| device.alive) {
-            return refuse(format!("device {device} is not in service; start its SDS first"));
+            return refuse(format!("device {device} is down; start its server first"));
         }
         Ok(())
     }

@@ -56,7 +56,10 @@ impl State {
         let row = self.named_properties(EntityKind::Volume, &set.volume)?;
         let writer = self.mappings_of(row.of.id.into()).find(|mapping| mapping.access == Access::ReadWrite);
         if let Some(writer) = writer.filter(|_| set.read_only) {
-            let what = format!("sdc {} may write to it; unmap it or map it read-only first", self.client_of(writer));
+            let what = format!(
+                "it is mapped read-write to client {}; unmap it or map it read-only first",
+                self.client_of(writer)
+            );
             return Err(in_use("volume", &set.volume, what));
         }
         self.put_properties(Properties { read_only: set.read_only, ..row })
@@ -72,12 +75,12 @@ impl State {
         let exists = self.mapping(volume, sdc).is_some();
         if map.exists.is_some_and(|expected| expected != exists) {
             let (code, is) = if exists { (ErrorCode::AlreadyExists, "already") } else { (ErrorCode::NotFound, "not") };
-            let what = format!("it is {is} mapped to sdc {}", map.sdc);
+            let what = format!("it is {is} mapped to client {}", map.sdc);
             return Err(Refusal::new(code, format!("volume {}", map.volume), what));
         }
         if let Some(other) = self.mappings_of(volume).find(|other| map.exclusive && other.sdc != sdc) {
             let what =
-                format!("it is mapped to sdc {}; unmap it first, or allow several clients", self.client_of(other));
+                format!("it is mapped to client {}; unmap it first, or allow several clients", self.client_of(other));
             return Err(in_use("volume", &map.volume, what));
         }
         self.map_volume(context, &self.without_conditions(map))

@@ -1,5 +1,6 @@
 //! Records which servers clients report as unreachable. No decision is made here; see `state::reach`.
 
+use pflex_common::display::format_ms;
 use pflex_proto::ids::{LogTime, SdsId, VolumeId};
 
 use super::{Context, Effect, Refusal, audit::Deed, done, validate};
@@ -51,8 +52,11 @@ impl State {
             }
             for unreached in before.iter().filter(|unreached| lacks(&after, unreached.sds)) {
                 let seconds = now.get().saturating_sub(unreached.since.get()) / 1_000;
-                let what =
-                    format!("reaches {} again, or needs it no more, after {seconds} s", self.sds_label(unreached.sds));
+                let what = format!(
+                    "reaches {} again, or no longer needs it, after {}",
+                    self.server_phrase(unreached.sds),
+                    format_ms(seconds * 1_000)
+                );
                 deeds.push(Deed::new(REACH, object.clone(), what));
             }
         }
@@ -63,7 +67,7 @@ impl State {
 fn unreached(client: &proto::ClientReach) -> Result<Vec<Unreached>, Refusal> {
     let object = format!("sdc #{}", client.sdc_id);
     if client.unreached.len() > MAX_UNREACHED {
-        return Err(validate::limit(object, MAX_UNREACHED, "servers that a client does not reach"));
+        return Err(validate::limit(object, MAX_UNREACHED, "unreachable servers of one client"));
     }
     let parse = |unreached: &proto::UnreachedSds| {
         if unreached.volume_ids.len() > MAX_WAITING_VOLUMES {

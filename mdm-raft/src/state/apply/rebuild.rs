@@ -1,5 +1,6 @@
 //! A pool's rebuild policy: resync rate and spare space. Devices receive the policy through the cluster map.
 
+use pflex_common::size::format_size;
 use pflex_proto::{
     ids::PoolId,
     rebuild::{RebuildMode, RebuildPolicy},
@@ -41,38 +42,42 @@ pub(super) fn words(set: &proto::SetRebuildPolicy) -> String {
     words.extend(set.paused.map(|paused| if paused { "paused".to_owned() } else { "resumed".to_owned() }));
     words.extend(set.mode.and_then(RebuildMode::from_number).map(|mode| format!("mode {mode}")));
     words.extend(set.bytes_per_second.map(|bytes| match bytes {
-        0 => "no limit of bytes".to_owned(),
-        bytes => format!("{bytes} bytes a second"),
+        0 => "no rate limit".to_owned(),
+        bytes => format!("rate limit {}/s", format_size(bytes)),
     }));
     words.extend(set.concurrency.map(|chunks| format!("{chunks} chunks at once")));
-    words.extend(set.spare_percent.map(|percent| format!("{percent} percent of each device kept")));
-    format!("filling copies: {}", if words.is_empty() { "as before".to_owned() } else { words.join(", ") })
+    words.extend(set.spare_percent.map(|percent| format!("{percent} % spare space on each device")));
+    format!("rebuild policy: {}", if words.is_empty() { "unchanged".to_owned() } else { words.join(", ") })
 }
 
 fn changed(before: RebuildPolicy, set: &proto::SetRebuildPolicy) -> Result<RebuildPolicy, super::Refusal> {
     let refused = |what: String| validate::invalid("rebuild policy", what);
     let mut policy = before;
     if let Some(mode) = set.mode {
-        policy.mode = RebuildMode::from_number(mode).ok_or_else(|| refused(format!("there is no mode {mode}")))?;
+        policy.mode = RebuildMode::from_number(mode).ok_or_else(|| refused(format!("unknown mode {mode}")))?;
     }
     if let Some(bytes) = set.bytes_per_second {
         let least = RebuildPolicy::LEAST_BYTES_PER_SECOND;
         if bytes > 0 && bytes < least {
-            return Err(refused(format!("{bytes} bytes a second is less than {least}; 0 is no limit")));
+            return Err(refused(format!(
+                "the rate must be at least {}/s, or 0 for no limit; got {}/s",
+                format_size(least),
+                format_size(bytes)
+            )));
         }
         policy.bytes_per_second = bytes;
     }
     if let Some(chunks) = set.concurrency {
         let most = RebuildPolicy::MAX_CONCURRENCY;
         if !(1..=most).contains(&chunks) {
-            return Err(refused(format!("{chunks} chunks at once is not from 1 to {most}")));
+            return Err(refused(format!("the concurrency must be from 1 to {most} chunks, got {chunks}")));
         }
         policy.concurrency = chunks;
     }
     if let Some(percent) = set.spare_percent {
         let most = RebuildPolicy::MAX_SPARE_PERCENT;
         if percent > most {
-            return Err(refused(format!("{percent} percent of spare space is more than {most}")));
+            return Err(refused(format!("the spare space must be at most {most} %, got {percent} %")));
         }
         policy.spare_percent = percent;
     }

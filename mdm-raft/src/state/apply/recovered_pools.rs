@@ -37,7 +37,7 @@ impl State {
         }
         let Some(domain) = self.sds.get(sds).map(|sds| sds.domain) else { return };
         let mut names = (u64::from(id.get())..).map(|number| format!("restored-{number}"));
-        let name = names.find(|name| self.pool_by_name(name).is_none()).expect("there are more numbers than pools");
+        let name = names.find(|name| self.pool_by_name(name).is_none()).expect("the sequence of names is unbounded");
         self.pools.put(Pool {
             id,
             domain,

@@ -51,11 +51,14 @@ impl State {
         let incarnation = validate::incarnation(&object, report.incarnation)?;
         let generation = self.cluster().map(|cluster| cluster.generation).unwrap_or_default();
         if generation != ClusterGeneration(report.generation) {
-            let what = format!("it reports to generation {}, the cluster is of {generation}", report.generation);
+            let what = format!(
+                "its report is for cluster generation {}, but the cluster is at generation {generation}",
+                report.generation
+            );
             return Err(Refusal::new(ErrorCode::ReportFirst, object, what));
         }
         if report.groups.len() > MAX_REPORTED_GROUPS {
-            return Err(validate::limit(object, MAX_REPORTED_GROUPS, "groups in one report"));
+            return Err(validate::limit(object, MAX_REPORTED_GROUPS, "placement groups in one report"));
         }
         if report.vtrees.len() > MAX_REPORTED_VOLUMES {
             return Err(validate::limit(object, MAX_REPORTED_VOLUMES, "volumes in one report"));
@@ -64,7 +67,7 @@ impl State {
         let known = self.names.devices.get(&uuid).and_then(|id| self.devices.get(*id));
         let device = match known {
             Some(device) if device.sds != sds => {
-                let what = format!("device {} belongs to sds {}", device.id, device.sds);
+                let what = format!("device {} belongs to server {}", device.id, device.sds);
                 return Err(Refusal::new(ErrorCode::Precondition, object, what));
             }
             Some(device) if incarnation < device.incarnation => {
@@ -90,7 +93,7 @@ impl State {
         };
         let unknown = groups.iter().filter(|(pg, _)| !self.group_reports.contains(*pg) && !is_to_come(pg)).count();
         if unknown > 0 && self.unknown_groups().count() + unknown > MAX_UNKNOWN_GROUPS {
-            return Err(validate::limit(object, MAX_UNKNOWN_GROUPS, "groups that the backup does not know"));
+            return Err(validate::limit(object, MAX_UNKNOWN_GROUPS, "placement groups that are not in the backup"));
         }
         for (pool, count) in counts {
             while self.pools.get(pool).is_some_and(|pool| pool.pg_count < count) {
@@ -164,7 +167,7 @@ impl State {
     ) -> Result<BTreeMap<PoolId, u32>, Refusal> {
         let pg_count = sorted.pg_count;
         if pg_count != 0 && (!pg_count.is_power_of_two() || pg_count > MAX_PGS_PER_POOL) {
-            return Err(invalid(object, format!("its chunks cannot be sorted into {pg_count} placement groups")));
+            return Err(invalid(object, format!("its store has an invalid number of placement groups: {pg_count}")));
         }
         let mut counts = BTreeMap::new();
         let of_groups = groups.iter().map(|(pg, _)| pg.pool);
@@ -225,7 +228,8 @@ impl State {
             return Ok(());
         }
         let what = format!(
-            "the cluster was restored from a backup, and devices {} have not said what they knew before; start it again",
+            "the cluster was restored from a backup, and devices {} have not reported their previous state; \
+                 restart the server",
             silent.join(", ")
         );
         Err(Refusal::new(ErrorCode::ReportFirst, format!("sds {}", sds.name), what))
@@ -316,8 +320,8 @@ impl State {
             return self.give_up_again(&end.without);
         };
         if self.awaits_first_catalog() {
-            let what = "no server has sent its catalog yet; start the servers. Those that run have none: \
-                        servers of 0.3.0 need a backup";
+            let what = "no server has sent its catalog yet; start the servers (those of release 0.3.0 keep no catalog \
+                 and need a backup)";
             return Err(Refusal::new(ErrorCode::Precondition, "cluster", what));
         }
         let mut awaited = self.awaited_sds();
@@ -325,7 +329,7 @@ impl State {
         for name in without {
             let sds = self.sds_by_name(name).ok_or_else(|| not_found("sds", name))?.id;
             if !awaited.remove(&sds) {
-                let what = "it has reported, with all its devices; it is not lost";
+                let what = "it has reported with all its devices; leave it out of --without";
                 return Err(Refusal::new(ErrorCode::Precondition, format!("sds {name}"), what));
             }
         }
@@ -342,8 +346,8 @@ impl State {
                 names => format!(", and these volumes have data nowhere else: {}", listed(names)),
             };
             let what = format!(
-                "{} since the restore{volumes}; start the missing servers, or give up the missing devices with {} \
-                 (devices that have reported still count)",
+                "{} since the restore{volumes}; start the missing servers, or continue without the missing \
+                     devices with {} (devices that have reported still count)",
                 missing.join(", "),
                 without.join(" ")
             );
@@ -392,11 +396,11 @@ impl State {
         self.volumes.values().filter(|volume| pools.contains(&volume.pool)).map(|volume| volume.name.clone()).collect()
     }
 
-    /// Returns the start of a message about a missing SDS: `sds s3 (devices 4, 5) has`.
+    /// Returns the start of a message about a missing SDS: `server s3 (devices 4, 5) has`.
     pub fn what_is_awaited(&self, sds: SdsId) -> String {
         let devices: Vec<String> =
             self.devices_of(sds).filter(|device| device.awaited).map(|device| device.id.to_string()).collect();
-        let name = self.sds_label(sds);
+        let name = self.server_phrase(sds);
         if devices.is_empty() { format!("{name} has") } else { format!("{name} (devices {}) has", devices.join(", ")) }
     }
 
@@ -548,7 +552,7 @@ pub(super) fn leave_behind(member: &mut Member) {
 fn known_config(object: &str, raw: &proto::GroupReport) -> Result<(PgId, KnownConfig), Refusal> {
     let most = MAX_COPIES as usize * 2;
     if raw.index >= MAX_PGS_PER_POOL || raw.in_sync.len() > most || raw.replica_device_ids.len() > most {
-        return Err(invalid(object, format!("it reports a group {}.{} that cannot be", raw.pool_id, raw.index)));
+        return Err(invalid(object, format!("its report of placement group {}.{} is invalid", raw.pool_id, raw.index)));
     }
     let pg = PgId { pool: PoolId(raw.pool_id), index: PgIndex(raw.index) };
     let member = |member: &proto::Member| Member {

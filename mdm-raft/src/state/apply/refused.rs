@@ -35,11 +35,12 @@ impl State {
         }
         let answer = self.judge_refused(device, true);
         if answer.empty {
-            return "; nobody needs what it holds, so it begins anew as an empty one within a minute or two".to_owned();
+            return "; no placement group needs its data, so it will be reinitialized empty within two minutes"
+                .to_owned();
         }
         format!(
-            "; it is left as it is, because {1}; it serves again when what is missing is back, and `pflex device reset {0}` gives \
-             up what it holds (with --as-it-is only what it lacks)",
+            "; it is left untouched because {1}; restore the missing files, or discard its data with `pflex \
+                 device reset {0}` (--as-it-is keeps its older data)",
             device.id, answer.why_not
         )
     }
@@ -50,7 +51,7 @@ impl State {
         let object = format!("device {}", refuse.path);
         validate::text(&object, "reason", &refuse.why)?;
         let device = self.device_refused_by(sds, &refuse.uuid, &refuse.path).ok_or_else(|| {
-            let what = format!("sds {sds} has no such device; check that the path names the right disk");
+            let what = format!("server {sds} has no such device; check that the path names the right disk");
             Refusal::new(ErrorCode::NotFound, &object, what)
         })?;
         if device.alive {
@@ -94,14 +95,19 @@ impl State {
             true if refused.given_up => Deed::new(
                 "device.emptied",
                 self.device_label(id),
-                format!("begins anew as an empty one, as an operator said: {}", refused.why),
+                format!("is reinitialized empty at an operator's request: {}", refused.why),
             ),
             true => Deed::new(
                 "device.emptied",
                 self.device_label(id),
-                format!("begins anew as an empty one, every group of it being served by other copies: {}", refused.why),
+                format!(
+                    "is reinitialized empty, because other replicas serve all its placement groups: {}",
+                    refused.why
+                ),
             ),
-            false => Deed::new("device.refused", self.device_label(id), format!("is refused: {}", refused.why)),
+            false => {
+                Deed::new("device.refused", self.device_label(id), format!("is refused by its server: {}", refused.why))
+            }
         })
         .map(|deed| deed.severe(Severity::Warning))
     }
@@ -118,7 +124,7 @@ impl State {
         let why_not = if !asks || given_up {
             String::new()
         } else if self.is_recovering() {
-            "the recovery after a restore is not over; who has which copy is known only then".to_owned()
+            "the cluster is recovering from a backup".to_owned()
         } else {
             needed_words(&self.needed_on(device.id)).unwrap_or_default()
         };
@@ -147,7 +153,7 @@ impl State {
         let id = DeviceId(reset.device_id);
         let object = format!("device {id}");
         let Some(device) = self.devices.get(id) else {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "there is no device of this id"));
+            return Err(Refusal::new(ErrorCode::NotFound, object, "no device has this id"));
         };
         device.may_be_reset().map_err(|what| Refusal::new(ErrorCode::Precondition, object, what))?;
         self.devices.update(id, |device| {
@@ -162,18 +168,20 @@ impl State {
         if !reset.as_it_is {
             return self.given_up_by_operator(DeviceId(reset.device_id));
         }
-        let what =
-            "its older files are used as they are: what was acknowledged later is lost where no other copy has it";
+        let what = "its older files are used as they are: later acknowledged writes are lost unless another replica \
+                 has them";
         Deed::new("device.reset", self.device_label(DeviceId(reset.device_id)), what).severe(Severity::Critical)
     }
 
     fn given_up_by_operator(&self, id: DeviceId) -> Deed {
         let needed = self.needed_on(id).len();
         let (lost, severity) = match needed {
-            0 => ("no group needs it".to_owned(), Severity::Warning),
-            needed => (format!("{} had no other copy that serves", counted(needed, "group")), Severity::Critical),
+            0 => ("no placement group needs it".to_owned(), Severity::Warning),
+            needed => {
+                (format!("{} had no other usable replica", counted(needed, "placement group")), Severity::Critical)
+            }
         };
-        let what = format!("what it holds was given up, and it begins anew as an empty one: {lost}");
+        let what = format!("its data was discarded, and it is reinitialized empty: {lost}");
         Deed::new("device.reset", self.device_label(id), what).severe(severity)
     }
 }
@@ -184,5 +192,5 @@ fn needed_words(needed: &[PgId]) -> Option<String> {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    (!needed.is_empty()).then(|| format!("no other copy serves placement groups {named}{more}"))
+    (!needed.is_empty()).then(|| format!("no other replica serves placement groups {named}{more}"))
 }

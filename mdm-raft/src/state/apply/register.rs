@@ -152,8 +152,8 @@ impl State {
         let stranger = !opened.is_empty() && opened.iter().all(|device| device.known().is_none());
         let has_devices = self.devices_of(id).any(|device| device.alive);
         if sds_alive && has_devices && !same_process && stranger {
-            let what = "another process of this name is alive and has other devices; give this server another name, or \
-                        stop the other one first if this one replaces it";
+            let what = "another active server has this name and different devices; give this server another name, or \
+                 stop the other one first if this one replaces it";
             return Err(Refusal::new(ErrorCode::Precondition, format!("sds {name}"), what));
         }
 

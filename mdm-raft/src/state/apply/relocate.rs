@@ -47,7 +47,7 @@ impl State {
         let volume = self.named_volume(&begin.volume)?;
         let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
         if volume.frozen || volume.name.contains('@') {
-            let what = "a snapshot moves with its volume; to move it alone, make a clone of it and move that";
+            let what = "a snapshot moves with its volume; to move it alone, clone it and move the clone";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         let pool = match self.pools.get(volume.pool) {
@@ -96,16 +96,16 @@ impl State {
         let object = format!("volume {}", volume.name);
         if let Some(other) = self.trees.get(volume.vtree).and_then(|tree| tree.moving.as_ref()) {
             let what = format!(
-                "it shares data with volume {}, which is being moved; try again when that is over",
+                "it shares data with volume {}, which is being moved; try again when that move has finished",
                 self.name_of_move(other)
             );
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if self.all_moves().count() >= MAX_MOVES {
-            return Err(validate::limit(object, MAX_MOVES, "volumes that are being moved"));
+            return Err(validate::limit(object, MAX_MOVES, "concurrent volume moves"));
         }
         if self.pgs_of(pool.id).next().is_none() {
-            let what = format!("pool {} has no place yet: its {} copies need as many SDSs", pool.name, pool.copies);
+            let what = self.describe_unplaced(pool);
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if pool.id != volume.pool {
@@ -123,8 +123,11 @@ impl State {
         for mapping in volumes.iter().flat_map(|volume| self.mappings_of(*volume)) {
             let sdc = self.sdcs.get(mapping.sdc);
             if let Some(sdc) = sdc.filter(|sdc| sdc.registration.as_ref().is_some_and(Registration::ignores_layers)) {
-                let what =
-                    format!("it is mapped to sdc {}, which cannot follow a move; upgrade that, or unmap it", sdc.name);
+                let what = format!(
+                    "it is mapped to client {}, whose release does not support volume moves; upgrade the \
+                         client, or unmap the volume",
+                    sdc.name
+                );
                 let object = format!("volume {}", self.name_of_volume(mapping.volume));
                 return Err(Refusal::new(ErrorCode::Precondition, object, what));
             }
@@ -153,7 +156,9 @@ impl State {
     }
 
     pub(super) fn advance_move(&mut self, context: Context, advance: &proto::AdvanceMove) -> Effect {
-        let stale = || Refusal::new(ErrorCode::Stale, format!("move {}", advance.to_tree_id), "it is at another step");
+        let stale = || {
+            Refusal::new(ErrorCode::Stale, format!("move {}", advance.to_tree_id), "the move is at a different step")
+        };
         let is_there = |(_, moving): &(&VolumeTree, &Move)| {
             (moving.to_tree.get(), moving.round) == (advance.to_tree_id, advance.round)
                 && self.cut_of_move(moving).is_none()
@@ -241,7 +246,7 @@ impl State {
     pub(super) fn not_being_moved(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(moving) = self.move_of(volume) else { return Ok(()) };
         let what = format!(
-            "it is being moved; wait for that, or end it with `pflex volume move {} --cancel`",
+            "it is being moved; wait for the move, or cancel it with `pflex volume move {} --cancel`",
             self.name_of_move(moving)
         );
         Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
@@ -268,7 +273,7 @@ impl State {
         Some(match abandoned {
             Some(why) => deed(format!("was not moved to pool {pool}: {why}")).severe(Severity::Warning),
             None if begins => deed(format!("is being copied to pool {pool} with its snapshots")),
-            None => deed(format!("is in pool {pool} now, and shares data with its own snapshots only")),
+            None => deed(format!("was moved to pool {pool}, and now shares data only with its own snapshots")),
         })
     }
 }

@@ -13,8 +13,8 @@ use crate::{
 /// Returns the error for a name that is still reserved as a component's former name.
 pub(super) fn reserved(kind: &str, name: &str, now: &str) -> Refusal {
     let what = format!(
-        "{kind} {now} was called so, and answers to it until its process registers as {now}; choose another name, or \
-         change the name in its configuration and restart it"
+        "this former name of {kind} {now} is reserved until its process registers as {now}; choose another \
+             name, or change the name in its configuration file and restart it"
     );
     Refusal::new(ErrorCode::AlreadyExists, format!("{kind} {name}"), what)
 }

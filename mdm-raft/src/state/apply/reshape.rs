@@ -3,6 +3,8 @@
 //! Until `EndCut` the volume just has a new head layer over its old content, so a failed attempt changes nothing. Both
 //! operations finish by raising the volume's epoch, because IO tokens name the byte range that they cover (S20).
 
+use pflex_common::size::format_size;
+
 use super::{
     Refusal,
     audit::Deed,
@@ -40,8 +42,8 @@ impl State {
         }
         let object = format!("volume {}", volume.name);
         if !options.while_mapped && self.mappings_of(volume.id).any(|mapping| mapping.access == Access::ReadWrite) {
-            let what = "it is mapped read-write, and a mounted file system would write over what is restored; unmap it \
-                        first, or give --while-mapped";
+            let what = "it is mapped read-write, and a mounted file system would overwrite the restored data; unmap it \
+                 first, or give --while-mapped";
             return Err(Refusal::new(ErrorCode::InUse, object, what));
         }
         let name = match target.name.as_str() {
@@ -67,11 +69,15 @@ impl State {
         let object = format!("volume {}", volume.name);
         let size = volume_size(&object, options.size_bytes)?;
         if volume.frozen {
-            let what = "it is a read-only snapshot and keeps its size; make a clone of it";
+            let what = "it is a read-only snapshot and cannot be resized; clone it first";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if size >= volume.size {
-            let what = format!("it has {} bytes, and {size} is not less", volume.size);
+            let what = format!(
+                "cannot shrink from {} to {}: the new size must be smaller",
+                format_size(volume.size.get()),
+                format_size(size.get())
+            );
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         let mut beginning = Beginning::new(Purpose::Shrink { size, discard_data: options.discard_data });
@@ -103,9 +109,9 @@ impl State {
             Purpose::Snapshots | Purpose::Clones | Purpose::Tick(_) | Purpose::Move { .. } => return None,
             Purpose::Restore { snapshot } => {
                 let from = self.name_of_volume(snapshot);
-                ("volume.restore", format!("restored from {from}; what it had is in {}", one.name))
+                ("volume.restore", format!("restored from {from}; its previous content is in {}", one.name))
             }
-            Purpose::Shrink { size, .. } => ("volume.resize", format!("shrunk to {size} bytes")),
+            Purpose::Shrink { size, .. } => ("volume.resize", format!("shrunk to {}", format_size(size.get()))),
         };
         Some(Deed::new(kind, format!("volume {}", self.name_of_volume(one.volume)), what))
     }

@@ -18,7 +18,7 @@ impl State {
         let pool = self.named_pool(&start.pool)?;
         let (id, last) = (pool.id, pool.scrub);
         if let Some(scrub) = last.filter(PoolScrub::runs) {
-            let what = format!("scrub {} of it is under way", scrub.pass);
+            let what = format!("scrub {} is already running", scrub.pass);
             return Err(Refusal::new(ErrorCode::Precondition, format!("pool {}", start.pool), what));
         }
         let scrub = PoolScrub {
@@ -32,7 +32,7 @@ impl State {
     }
 
     pub(super) fn start_scrub_deed(start: &proto::StartScrub) -> Deed {
-        let what = "every chunk is read on every copy, and the copies are compared";
+        let what = "scrub started: all replicas of every chunk are read and compared";
         Deed::new("pool.scrub", format!("pool {}", start.pool), what)
     }
 
@@ -40,7 +40,7 @@ impl State {
         let id = PoolId(end.pool_id);
         let runs = |scrub: &PoolScrub| scrub.runs() && scrub.pass == end.pass;
         if !self.pools.get(id).and_then(|pool| pool.scrub).is_some_and(|scrub| runs(&scrub)) {
-            let what = format!("scrub {} of it is not under way", end.pass);
+            let what = format!("scrub {} is not running", end.pass);
             return Err(Refusal::new(ErrorCode::Precondition, format!("pool #{id}"), what));
         }
         let found = end.found.unwrap_or_default();
@@ -62,8 +62,8 @@ impl State {
         let pool = self.pool(PoolId(end.pool_id)).map_or_else(|| "?".to_owned(), |pool| pool.name.clone());
         let found = end.found.unwrap_or_default();
         let what = format!(
-            "scrub {} is over: {} chunks compared, {} unreadable blocks found, {} sound copies that differed, {} chunks \
-             that no copy can read in full",
+            "scrub {} finished: {} chunks compared, {} unreadable blocks found, {} replicas differed despite \
+                 valid checksums, {} chunks not fully readable on any replica",
             end.pass, found.chunks, found.bad_blocks, found.mismatches, found.unreadable_chunks
         );
         let severity = match (found.mismatches + found.unreadable_chunks, found.bad_blocks) {
@@ -86,7 +86,7 @@ impl State {
             noted: context.log_time,
         };
         let Some(device) = self.devices.get(id).filter(|device| device.incarnation == faults.incarnation) else {
-            let what = format!("its life {} is not the one that is registered", note.incarnation);
+            let what = format!("incarnation {} is not the registered one", note.incarnation);
             return Err(Refusal::new(ErrorCode::Precondition, format!("device {id}"), what));
         };
         if faults.since(device.faults.as_ref()).any() {

@@ -12,6 +12,7 @@ use crate::{
         limits::TOKEN_LIFE_MS,
         model::{Cluster, Secret, SecretRow},
         rows::cluster::ConfigRow,
+        why::time_left,
     },
 };
 
@@ -20,11 +21,14 @@ impl State {
     pub(super) fn rotate_secret(&mut self, rotate: &proto::RotateSecret) -> Effect {
         if let Some(next) = self.next_key() {
             let what =
-                format!("generation {next} waits for every live SDS to have it; `pflex cluster status` shows which");
+                format!("generation {next} has not reached every active server yet (see `pflex cluster status`)");
             return Err(under_way(what));
         }
         if let Some((old, until)) = self.retiring_key() {
-            let what = format!("tokens of generation {old} are good until log time {until} ms");
+            let what = format!(
+                "tokens signed by generation {old} are valid for another {}",
+                time_left(self.log_time(), until)
+            );
             return Err(under_way(what));
         }
         let secret = secret(&rotate.secret)?;
@@ -37,7 +41,7 @@ impl State {
 
     pub(super) fn rotate_secret_deed(&self) -> Deed {
         let key = self.next_key().unwrap_or_default();
-        let what = format!("generation {key} was made; it signs tokens once every live SDS has it");
+        let what = format!("generation {key} was created; it signs tokens once every active server has it");
         Deed::new("cluster.rotate-secret", "secret", what)
     }
 
@@ -68,10 +72,11 @@ impl State {
                 done(key.get())
             }
             Some((old, until)) if old == key => {
-                let what = format!("tokens it signed are good until log time {until} ms");
+                let what =
+                    format!("tokens that it signed are valid for another {}", time_left(context.log_time, until));
                 Err(Refusal::new(ErrorCode::Precondition, object, what))
             }
-            Some(_) | None => Err(Refusal::new(ErrorCode::Stale, object, "it is not the one that is to go")),
+            Some(_) | None => Err(Refusal::new(ErrorCode::Stale, object, "it is not the retired generation")),
         }
     }
 
@@ -87,5 +92,5 @@ pub(super) fn secret(bytes: &[u8]) -> Result<Secret, Refusal> {
 }
 
 fn under_way(what: String) -> Refusal {
-    Refusal::new(ErrorCode::Precondition, "secret", format!("a rotation is under way: {what}"))
+    Refusal::new(ErrorCode::Precondition, "secret", format!("a rotation is in progress: {what}"))
 }

@@ -31,7 +31,7 @@ impl State {
         self.touch_session(context, client, ClientSequence(command.low_water).min(sequence));
         if self.sessions.get(client).is_some_and(|session| session.kept >= MAX_OUTCOMES_PER_SESSION) {
             let what =
-                format!("it has {MAX_OUTCOMES_PER_SESSION} answers outstanding; say in `low_water` which have arrived");
+                format!("it has {MAX_OUTCOMES_PER_SESSION} unacknowledged results; acknowledge them with `low_water`");
             let refusal = Refusal::new(ErrorCode::Limit, format!("session {client}"), what);
             // This outcome is not stored: the command did not run, and a retry will run once the low-water mark has
             // advanced.
@@ -61,8 +61,8 @@ impl State {
             Some(session) if !idle(session) => session.low_water,
             Some(_) | None => {
                 self.forget_session(client);
-                let what = "it is not known (any more): whether the request was executed is unknown; look, then open \
-                            a new session";
+                let what = "it has expired or is unknown, so the request may or may not have been executed; check the \
+                     result, then open a new session";
                 return Err(Refusal::new(ErrorCode::SessionExpired, object, what));
             }
         };
@@ -73,11 +73,13 @@ impl State {
             return if kept.fingerprint == fingerprint {
                 Ok(Some(kept.outcome.clone()))
             } else {
-                Err(validate::invalid(object, format!("sequence {sequence} was another request")))
+                Err(validate::invalid(object, format!("sequence {sequence} was already used for another request")))
             };
         }
         if sequence < low_water {
-            let what = format!("sequence {sequence} is below the low-water mark {low_water}: it was answered before");
+            let what = format!(
+                "sequence {sequence} is below the low-water mark {low_water}: its result was already acknowledged"
+            );
             return Err(Refusal::new(ErrorCode::OutcomeForgotten, object, what));
         }
         Ok(None)

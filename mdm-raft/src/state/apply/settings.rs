@@ -1,5 +1,7 @@
 //! Cluster settings, and the record of the mass-failure guard (S23).
 
+use pflex_common::display::format_ms;
+
 use super::{Context, Effect, audit::Deed, done, validate};
 use crate::{
     command::proto,
@@ -18,17 +20,21 @@ impl State {
             let object = format!("setting {}", entry.key.chars().take(60).collect::<String>());
             let Some(setting) = Setting::of(&entry.key) else {
                 let known = Setting::ALL.iter().map(|setting| setting.key()).collect::<Vec<_>>().join(", ");
-                return Err(validate::invalid(object, format!("there is none of this name; there are {known}")));
+                return Err(validate::invalid(object, format!("no setting has this name; the settings are {known}")));
             };
             let (least, most) = setting.bounds();
             let value = if entry.to_default { setting.default() } else { entry.value };
             if !(least..=most).contains(&value) {
-                return Err(validate::invalid(object, format!("{value} is not from {least} to {most}")));
+                let [least, most, value] = [least, most, value].map(|value| with_unit(&entry.key, value));
+                return Err(validate::invalid(
+                    object,
+                    format!("the value must be from {least} to {most}, got {value}"),
+                ));
             }
             settings.set(setting, value);
         }
         if settings.get(Setting::HealthDown) <= settings.get(Setting::HealthStale) {
-            let what = "health.down_ms must be more than health.stale_ms: a component is STALE before it is DOWN";
+            let what = "health.down_ms must be more than health.stale_ms: a component is stale before it is down";
             return Err(validate::invalid("setting health.down_ms", what));
         }
         self.config.put(ConfigRow::Settings(settings));
@@ -38,7 +44,7 @@ impl State {
     pub(super) fn change_settings_deed(change: &proto::ChangeSettings) -> Deed {
         let entries = change.entries.iter().map(|entry| match entry.to_default {
             true => format!("{} to its default", entry.key),
-            false => format!("{} to {}", entry.key, entry.value),
+            false => format!("{} to {}", entry.key, with_unit(&entry.key, entry.value)),
         });
         let what = format!("set {}", entries.collect::<Vec<_>>().join(", "));
         Deed::new("settings.change", "settings", what)
@@ -55,5 +61,16 @@ impl State {
     pub(super) fn hold_evictions_deed(hold: &proto::HoldEvictions) -> Deed {
         let object = format!("mdm {}", hold.node_id);
         Deed::new("eviction.hold", object, hold.why.clone()).severe(Severity::Warning)
+    }
+}
+
+/// Formats the value of a setting. A long duration is also given in readable units: `600000 (10m)`.
+fn with_unit(key: &str, value: u64) -> String {
+    match key.rsplit_once('_') {
+        Some((_, "ms")) if value >= 10_000 => format!("{value} ({})", format_ms(value)),
+        Some((_, "s")) if !key.ends_with("_mib_s") && value >= 10_000 => {
+            format!("{value} ({})", format_ms(value.saturating_mul(1_000)))
+        }
+        Some(_) | None => value.to_string(),
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pflex_common::display::format_ms;
 use pflex_proto::ids::{ByteCount, LayerId, PoolId, VolumeEpoch, VolumeId, VtreeId};
 
 use super::{
@@ -50,7 +51,7 @@ impl State {
         let snapshot = self.named_volume(&clone.snapshot)?.clone();
         let object = format!("volume {}", snapshot.name);
         if !snapshot.frozen {
-            let what = "it is being written, so a clone of it begins with a cut";
+            let what = "it is writable, so cloning it needs a snapshot barrier";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         self.not_recovering(&object)?;
@@ -74,7 +75,7 @@ impl State {
     }
 
     pub(super) fn clone_snapshot_deed(clone: &proto::CloneSnapshot) -> Deed {
-        Deed::new("volume.clone", format!("volume {}", clone.name), format!("made of {}", clone.snapshot))
+        Deed::new("volume.clone", format!("volume {}", clone.name), format!("cloned from {}", clone.snapshot))
     }
 
     /// Makes a snapshot writable; it remains a snapshot of its volume. Needs no barrier, because it had no writers.
@@ -89,7 +90,7 @@ impl State {
         self.not_dormant(snapshot.pool)?;
         self.not_being_cut(&snapshot)?;
         if snapshot.protected.is_some() {
-            let what = "it is protected, and stays as it is; make a clone of it to write";
+            let what = "it is protected and cannot be made writable; clone it instead";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if let Some(pool) = self.pools.get(snapshot.pool) {
@@ -106,7 +107,7 @@ impl State {
     }
 
     pub(super) fn thaw_snapshot_deed(thaw: &proto::ThawSnapshot) -> Deed {
-        Deed::new("snapshot.thaw", format!("volume {}", thaw.snapshot), "can be written from now on")
+        Deed::new("snapshot.thaw", format!("volume {}", thaw.snapshot), "is now writable")
     }
 
     /// Protects a snapshot from deletion for `for_ms` from now. Never shortens an existing protection.
@@ -114,7 +115,7 @@ impl State {
         let snapshot = self.named_snapshot(&protect.snapshot)?;
         let (id, object) = (snapshot.id, format!("volume {}", snapshot.name));
         if !snapshot.frozen {
-            let what = "it can be written, so there is nothing to protect; take a snapshot of it";
+            let what = "it is writable, and only read-only snapshots can be protected; take a snapshot of it";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         let Protection { until, until_wall_ms } = protection(context, &object, protect.for_ms)?;
@@ -129,7 +130,7 @@ impl State {
     }
 
     pub(super) fn protect_snapshot_deed(protect: &proto::ProtectSnapshot) -> Deed {
-        let what = format!("cannot be deleted for {} ms", protect.for_ms);
+        let what = format!("protected from deletion for {}", format_ms(protect.for_ms));
         Deed::new("snapshot.protect", format!("volume {}", protect.snapshot), what)
     }
 
@@ -141,7 +142,10 @@ impl State {
         }
         let by_log = protected.until.get().saturating_sub(context.log_time.get());
         let left = by_log.max(protected.until_wall_ms.saturating_sub(context.wall_time_ms)).div_ceil(60_000);
-        let what = format!("it is protected for another {left} minutes, and nobody can shorten that");
+        let what = format!(
+            "it is protected for another {}, and a protection cannot be shortened",
+            format_ms(left.saturating_mul(60_000))
+        );
         Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 
@@ -178,7 +182,7 @@ impl State {
         if volume.of.is_some() {
             return Ok(volume);
         }
-        Err(validate::invalid(format!("volume {name}"), "it is no snapshot; those are called VOLUME@NAME"))
+        Err(validate::invalid(format!("volume {name}"), "it is not a snapshot; snapshots are named VOLUME@NAME"))
     }
 
     /// Checks the volume count limits for one new snapshot or clone of each of `copied`. If these are writable
@@ -204,7 +208,7 @@ impl State {
             let there: usize = self.volumes_of_tree(tree).map(|volume| 1 + usize::from(volume.cut.is_some())).sum();
             if there + more > MAX_TREE_VOLUMES {
                 let first = self.volumes_of_tree(tree).next().map_or("", |volume| volume.name.as_str());
-                let of = "volumes that come from one another by snapshots and clones";
+                let of = "volumes, snapshots and clones in one volume tree";
                 return Err(validate::limit(format!("volume {first}"), MAX_TREE_VOLUMES, of));
             }
         }
@@ -243,8 +247,8 @@ impl State {
             && let Some((snapshot, _)) = self.names.below(name).next()
         {
             let what = format!(
-                "a volume of this name was deleted, and its snapshot {snapshot} keeps the name; bring the volume \
-                 back with `pflex snapshot restore {snapshot}`, or delete its snapshots first"
+                "the name is reserved by snapshot {snapshot} of a deleted volume; bring the volume back with \
+                     `pflex snapshot restore {snapshot}`, or delete its snapshots first"
             );
             return Err(Refusal::new(ErrorCode::AlreadyExists, format!("volume {name}"), what));
         }
@@ -260,7 +264,8 @@ impl State {
             Some((parent, _)) => match new.rsplit_once('@').filter(|(of, _)| *of == parent) {
                 Some((_, name)) => snapshot_name(parent, name)?,
                 None => {
-                    let what = format!("{new}: a snapshot stays one of its volume; give {parent}@NAME");
+                    let what =
+                        format!("cannot be renamed to {new}: a snapshot stays with its volume; use {parent}@NAME");
                     return Err(validate::invalid(format!("volume {old}"), what));
                 }
             },
@@ -289,7 +294,11 @@ impl State {
 /// Returns a protection that starts now and lasts `for_ms`.
 pub(super) fn protection(context: Context, object: &str, for_ms: u64) -> Result<Protection, Refusal> {
     if for_ms == 0 || for_ms > MAX_PROTECTED_MS {
-        let what = format!("{for_ms} ms; a snapshot can be protected for 1 to {MAX_PROTECTED_MS} ms");
+        let what = format!(
+            "the protection period must be above 0 and at most {} (10 years), got {}",
+            format_ms(MAX_PROTECTED_MS),
+            format_ms(for_ms)
+        );
         return Err(validate::invalid(object, what));
     }
     let until = context.log_time.get().saturating_add(for_ms).into();
@@ -303,7 +312,8 @@ fn snapshot_name(volume: &str, name: &str) -> Result<String, Refusal> {
 }
 
 fn too_long(name: &str) -> Refusal {
-    let what =
-        format!("the whole name of a snapshot has at most {MAX_SNAPSHOT_NAME_BYTES} bytes, with those of its volumes");
+    let what = format!(
+        "the full name of a snapshot, including its volume's, must have at most {MAX_SNAPSHOT_NAME_BYTES} bytes"
+    );
     validate::invalid(format!("volume {name}"), what)
 }

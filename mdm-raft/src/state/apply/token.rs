@@ -25,11 +25,11 @@ impl State {
         let id = SdcId(issue.sdc_id);
         let object = format!("sdc {id}");
         let sdc = self.sdcs.get(id);
-        let sdc = sdc.ok_or_else(|| Refusal::new(ErrorCode::NotFound, &object, "there is no SDC of this id"))?;
+        let sdc = sdc.ok_or_else(|| Refusal::new(ErrorCode::NotFound, &object, "no client has this id"))?;
         let process = validate::process(&object, &issue.process_id)?;
         // S9: only the registered process gets tokens, or two processes with one id would share their rights.
         if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
-            let what = "the cluster was restored from a backup; it registers first";
+            let what = "the cluster was restored from a backup; register again first";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if sdc.registration.as_ref().is_none_or(|registration| registration.process != process) {
@@ -37,7 +37,7 @@ impl State {
             return Err(Refusal::new(ErrorCode::Stale, object, what));
         }
         if !sdc.approved {
-            return Err(Refusal::new(ErrorCode::Precondition, object, "an operator has not approved it"));
+            return Err(Refusal::new(ErrorCode::Precondition, object, "it is not approved; run `pflex sdc approve`"));
         }
         let coming = issue.volume_ids.len() + issue.plans.len();
         if coming > MAX_BATCH {
@@ -77,9 +77,9 @@ impl State {
         let frozen = self.pools.get(volume.pool).and_then(|pool| pool.frozen.keys().next());
         if let Some(index) = frozen {
             let pg = PgId { pool: volume.pool, index: *index };
-            return Err(format!("placement group {pg} of its pool is frozen: an operator is promoting a copy of it"));
+            return Err(format!("placement group {pg} of its pool is frozen for a forced promotion"));
         }
-        let mapping = self.mapping(id, sdc).ok_or("the volume is not mapped to this SDC")?;
+        let mapping = self.mapping(id, sdc).ok_or("the volume is not mapped to this client")?;
         let key = self.cluster().ok_or("the cluster has no secret yet")?.newest_key;
         let mut token = IoToken {
             id: self.counters().token.next(),
@@ -118,7 +118,7 @@ impl State {
     /// Validates a per-io token request and returns the device and operation that the token is bound to.
     fn plan(&self, volume: &Volume, mapping: &Mapping, wanted: &proto::IoPlan) -> Result<Plan, String> {
         if volume.token_mode != TokenMode::PerIo {
-            return Err("the volume is in lease mode: its token is good for any operation".into());
+            return Err("the volume is in lease mode and needs no per-IO tokens".into());
         }
         let (from, to) = (wanted.from_byte, wanted.to_byte);
         let chunk = u64::from(CHUNK_SIZE);
@@ -133,7 +133,7 @@ impl State {
         let serves = |pg: &Pg| pg.replicas.contains(&device.id);
         // Otherwise a client could fill the used-token table of devices that do not store its data.
         if !self.group_of(volume, ChunkIndex(from / chunk)).is_some_and(serves) {
-            return Err(format!("device {} has no copy of the chunk that bytes {from} to {to} are in", device.id));
+            return Err(format!("device {} has no replica of the chunk that contains bytes {from} to {to}", device.id));
         }
         let operation = OperationId(if wanted.write { wanted.operation_id } else { 0 });
         Ok(Plan { device: device.id, incarnation: device.incarnation, operation })
@@ -171,7 +171,7 @@ impl State {
     pub(super) fn ack_tokens(&mut self, ack: &proto::AckTokens) -> Effect {
         let object = format!("sds {}", ack.sds_id);
         if !self.sds.contains(ack.sds_id.into()) {
-            return Err(Refusal::new(ErrorCode::NotFound, object, "there is no SDS of this id"));
+            return Err(Refusal::new(ErrorCode::NotFound, object, "no server has this id"));
         }
         if ack.uses.len() > MAX_BATCH {
             return Err(validate::limit(object, MAX_BATCH, "tokens in one ACK"));

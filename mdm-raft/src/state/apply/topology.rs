@@ -63,7 +63,10 @@ impl State {
             ));
         }
         if !create.pg_count.is_power_of_two() || create.pg_count > MAX_PGS_PER_POOL {
-            let what = format!("{} placement groups: give a power of two up to {MAX_PGS_PER_POOL}", create.pg_count);
+            let what = format!(
+                "the number of placement groups must be a power of two up to {MAX_PGS_PER_POOL}, got {}",
+                create.pg_count
+            );
             return Err(validate::invalid(object, what));
         }
         let write_policy = validate::write_policy(create.write_policy)?;
@@ -201,7 +204,7 @@ impl State {
             Ok(proto::Object::Volume) => self.delete_volume(context, name),
             Ok(proto::Object::FaultSet) => self.delete_fault_set(name),
             Ok(proto::Object::Device | proto::Object::Unspecified) | Err(_) => {
-                Err(validate::invalid(name, format!("kind {} is not deleted by name", delete.kind)))
+                Err(validate::invalid(name, format!("kind {} cannot be deleted by name", delete.kind)))
             }
         }
     }
@@ -222,13 +225,13 @@ impl State {
     fn delete_domain(&mut self, name: &str) -> Effect {
         let id = self.named_domain(name)?.id;
         if let Some(pool) = self.pools.values().find(|pool| pool.domain == id) {
-            return Err(in_use("domain", name, format!("pool {} is in it", pool.name)));
+            return Err(in_use("domain", name, format!("it contains pool {}", pool.name)));
         }
         if let Some(sds) = self.sds.values().find(|sds| sds.domain == id) {
-            return Err(in_use("domain", name, format!("sds {} is in it", sds.name)));
+            return Err(in_use("domain", name, format!("it contains server {}", sds.name)));
         }
         if let Some(set) = self.fault_sets.values().find(|set| set.domain == id) {
-            return Err(in_use("domain", name, format!("fault set {} is in it; delete it first", set.name)));
+            return Err(in_use("domain", name, format!("it contains fault set {}; delete that first", set.name)));
         }
         self.domains.remove(id);
         done(id.get())
@@ -238,10 +241,10 @@ impl State {
     fn delete_pool(&mut self, name: &str) -> Effect {
         let id = self.named_pool(name)?.id;
         if let Some(volume) = self.volumes.values().find(|volume| volume.pool == id) {
-            return Err(in_use("pool", name, format!("volume {} is in it", volume.name)));
+            return Err(in_use("pool", name, format!("it contains volume {}", volume.name)));
         }
         if let Some((_, moving)) = self.all_moves().find(|(_, moving)| moving.to_pool == id) {
-            return Err(in_use("pool", name, format!("volume {} is moving there", self.name_of_move(moving))));
+            return Err(in_use("pool", name, format!("volume {} is being moved to it", self.name_of_move(moving))));
         }
         let pgs: Vec<PgId> = self.pgs_of(id).map(|pg| pg.id).collect();
         for pg in pgs {
@@ -264,9 +267,10 @@ impl State {
         for device in self.devices_of(id) {
             let left = self.copies_on(device.id);
             if device.draining.is_none() || left > 0 {
-                let copies = if left == 0 { String::new() } else { format!(" with {left} copies") };
+                let copies = if left == 0 { String::new() } else { format!(" with {left} replicas") };
                 let what = format!(
-                    "it has device {} ({}){copies}; `pflex sds drain {name}` empties it, or remove its devices first",
+                    "it has device {} ({}){copies}; empty it with `pflex sds drain {name}`, or remove its \
+                         devices first",
                     device.id, device.path
                 );
                 return Err(in_use("sds", name, what));

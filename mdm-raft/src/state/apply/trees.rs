@@ -31,20 +31,20 @@ impl State {
         let last = self.counters().volume;
         let known = report.trees.iter().map(|bytes| {
             decode_known_tree(bytes).and_then(|known| match known.volumes.iter().find(|volume| volume.id > last) {
-                Some(volume) => Err(format!("volume {} was never made", volume.id)),
+                Some(volume) => Err(format!("volume {} was never created", volume.id)),
                 None => Ok(known),
             })
         });
         let mut known: Vec<KnownTree> = known
             .collect::<Result<_, String>>()
-            .map_err(|why| validate::invalid(object, format!("a tree it reports: {why}")))?;
+            .map_err(|why| validate::invalid(object, format!("it reported an invalid volume tree: {why}")))?;
         if !self.is_recovering() {
             let dormant = self.dormant_pools();
             known.retain(|known| dormant.contains(&known.tree.pool));
         }
         let new = known.iter().filter(|known| !self.known_trees.contains(known.tree.id)).count();
         if self.known_trees.len() + new > MAX_UNKNOWN_GROUPS {
-            return Err(validate::limit(object, MAX_UNKNOWN_GROUPS, "trees of volumes that are reported"));
+            return Err(validate::limit(object, MAX_UNKNOWN_GROUPS, "reported volume trees"));
         }
         Ok(known)
     }
@@ -163,7 +163,7 @@ impl State {
 
 pub(super) fn decode_known_tree(bytes: &[u8]) -> Result<KnownTree, String> {
     let message = pb::KnownTree::decode(bytes).map_err(|why| why.to_string())?;
-    let raw = message.tree.ok_or("it is missing")?;
+    let raw = message.tree.ok_or("the tree is missing")?;
     let layers = Tree::try_from(&raw).map_err(|why| why.to_string())?;
     let tree = VolumeTree {
         id: VtreeId(raw.id),
@@ -188,7 +188,7 @@ pub(super) fn known_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume,
     let size = raw.size_bytes > 0 && raw.size_bytes.is_multiple_of(pflex_proto::geometry::BLOCK_SIZE.into());
     let lives = tree.layers.counts(head) == Counts::As(head);
     if !named || !size || !lives || raw.vtree_id != tree.id.get() || raw.pool_id != tree.pool.get() {
-        return Err(format!("volume {id} cannot be: {} bytes in layer {head}", raw.size_bytes));
+        return Err(format!("volume {id} is invalid: {} bytes in layer {head}", raw.size_bytes));
     }
     let token_mode = validate::token_mode(raw.token_mode).map_err(|_| format!("volume {id} has no token mode"))?;
     let protected = (raw.protected_until_ms != 0)

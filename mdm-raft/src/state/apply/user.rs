@@ -79,7 +79,7 @@ impl State {
     }
 
     pub(super) fn delete_user_deed(delete: &proto::DeleteUser) -> Deed {
-        Deed::new("user.delete", format!("user {}", delete.name), "deleted, with sessions and keys")
+        Deed::new("user.delete", format!("user {}", delete.name), "deleted, including logins and API keys")
     }
 
     pub(super) fn named_user(&self, name: &str) -> Result<UserId, Refusal> {
@@ -98,7 +98,7 @@ impl State {
     /// Records an audit event for rejected callers. Changes no other state.
     pub(super) fn note_refusals(&mut self, context: Context, note: &proto::NoteRefusals) -> Effect {
         if note.callers.is_empty() || note.callers.len() > MAX_REFUSED_CALLERS {
-            let what = format!("a note has 1 to {MAX_REFUSED_CALLERS} callers, this one {}", note.callers.len());
+            let what = format!("a report must have 1 to {MAX_REFUSED_CALLERS} callers, got {}", note.callers.len());
             return Err(validate::invalid("refusals", what));
         }
         let mut deeds = Vec::new();
@@ -118,10 +118,10 @@ impl State {
 
     pub(super) fn close_access_deed(close: &proto::CloseAccess) -> Deed {
         if close.open {
-            let what = "takes requests of everybody who reaches it, whoever that is";
+            let what = "authentication is off: the API accepts requests from anyone who can reach it";
             return Deed::new("cluster.open", "cluster", what).severe(Severity::Warning);
         }
-        Deed::new("cluster.close", "cluster", "takes requests only of callers that it knows")
+        Deed::new("cluster.close", "cluster", "authentication is on: the API accepts only authenticated requests")
     }
 }
 
@@ -135,7 +135,7 @@ fn password(user: &str, hash: &str) -> Result<String, Refusal> {
     if hash.starts_with("$argon2") && hash.len() <= MAX_TEXT_BYTES {
         return Ok(hash.to_owned());
     }
-    Err(validate::invalid(format!("user {user}"), "the hash of its password is none"))
+    Err(validate::invalid(format!("user {user}"), "the password hash is not a valid argon2 hash"))
 }
 
 trait FromLog: Sized {

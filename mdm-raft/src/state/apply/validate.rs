@@ -21,7 +21,7 @@ pub(super) fn not_found(kind: &str, name: &str) -> Refusal {
     Refusal::new(
         ErrorCode::NotFound,
         format!("{kind} {name}"),
-        format!("there is no {kind} of this name; `pflex {kind} list` shows those there are"),
+        format!("there is no {kind} with this name; see `pflex {kind} list`"),
     )
 }
 
@@ -29,12 +29,12 @@ pub(super) fn exists(kind: &str, name: &str) -> Refusal {
     Refusal::new(
         ErrorCode::AlreadyExists,
         format!("{kind} {name}"),
-        format!("there is a {kind} of this name already; choose another"),
+        format!("this {kind} name is already in use; choose another"),
     )
 }
 
 pub(super) fn limit(object: impl Into<String>, limit: usize, of: &str) -> Refusal {
-    Refusal::new(ErrorCode::Limit, object, format!("the limit of {limit} {of} is reached; `pflex limits` shows them"))
+    Refusal::new(ErrorCode::Limit, object, format!("the limit of {limit} {of} is reached; see `pflex limits`"))
 }
 
 /// Letters, digits, `.`, `_` and `-`, beginning with a letter or digit: safe in a URI, a file name, a metric label and
@@ -58,16 +58,16 @@ pub(super) fn text(object: &str, field: &str, text: &str) -> Result<String, Refu
     if text.len() <= MAX_TEXT_BYTES {
         return Ok(text.to_owned());
     }
-    Err(invalid(object, format!("its {field} has {} bytes, at most {MAX_TEXT_BYTES} are kept", text.len())))
+    Err(invalid(object, format!("its {field} has {} bytes, and the maximum is {MAX_TEXT_BYTES}", text.len())))
 }
 
 pub(super) fn process(object: &str, bytes: &[u8]) -> Result<ProcessId, Refusal> {
-    ProcessId::from_slice(bytes).map_err(|why| invalid(object, format!("its process id is no uuid: {why}")))
+    ProcessId::from_slice(bytes).map_err(|why| invalid(object, format!("its process id is not a UUID: {why}")))
 }
 
 pub(super) fn incarnation(object: &str, raw: u64) -> Result<Incarnation, Refusal> {
     if raw == 0 {
-        return Err(invalid(object, "incarnation 0 is none: the first open of a device raises it to 1"));
+        return Err(invalid(object, "incarnation 0 is invalid: the first open of a device raises it to 1"));
     }
     Ok(Incarnation(raw))
 }
@@ -78,7 +78,7 @@ pub(super) fn kind(raw: i32) -> Result<Kind, Refusal> {
         Ok(proto::Kind::Sds) => Ok(Kind::Sds),
         Ok(proto::Kind::Sdc) => Ok(Kind::Sdc),
         Ok(proto::Kind::Mgmt) => Ok(Kind::Mgmt),
-        Ok(proto::Kind::Unspecified) | Err(_) => Err(invalid("component", format!("{raw} is no kind of component"))),
+        Ok(proto::Kind::Unspecified) | Err(_) => Err(invalid("component", format!("unknown component type {raw}"))),
     }
 }
 
@@ -86,7 +86,7 @@ pub(super) fn write_policy(raw: i32) -> Result<WritePolicy, Refusal> {
     match proto::WritePolicy::try_from(raw) {
         Ok(proto::WritePolicy::Unspecified | proto::WritePolicy::Sync) => Ok(WritePolicy::Sync),
         Ok(proto::WritePolicy::Writeback) => Ok(WritePolicy::Writeback),
-        Err(_) => Err(invalid("pool", format!("{raw} is no write policy"))),
+        Err(_) => Err(invalid("pool", format!("unknown write policy {raw}"))),
     }
 }
 
@@ -94,7 +94,7 @@ pub(super) fn token_mode(raw: i32) -> Result<TokenMode, Refusal> {
     match proto::TokenMode::try_from(raw) {
         Ok(proto::TokenMode::Unspecified | proto::TokenMode::Lease) => Ok(TokenMode::Lease),
         Ok(proto::TokenMode::PerIo) => Ok(TokenMode::PerIo),
-        Err(_) => Err(invalid("volume", format!("{raw} is no token mode"))),
+        Err(_) => Err(invalid("volume", format!("unknown token mode {raw}"))),
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) fn access(raw: i32) -> Result<Access, Refusal> {
     match proto::Access::try_from(raw) {
         Ok(proto::Access::Unspecified | proto::Access::ReadWrite) => Ok(Access::ReadWrite),
         Ok(proto::Access::ReadOnly) => Ok(Access::ReadOnly),
-        Err(_) => Err(invalid("mapping", format!("{raw} is no access"))),
+        Err(_) => Err(invalid("mapping", format!("unknown access mode {raw}"))),
     }
 }
 
@@ -148,7 +148,7 @@ impl State {
             (None, _) => Err(Refusal::new(
                 ErrorCode::Precondition,
                 "domain",
-                "there is none yet; `pflex domain create NAME` makes one",
+                "none exists yet; create one with `pflex domain create NAME`",
             )),
             (Some(_), Some(_)) => Err(invalid("domain", "there are several; name one with --domain")),
         }
@@ -165,7 +165,7 @@ impl State {
             (None, _) => Err(Refusal::new(
                 ErrorCode::Precondition,
                 "pool",
-                "there is none yet; `pflex pool create NAME` makes one",
+                "none exists yet; create one with `pflex pool create NAME`",
             )),
             (Some(_), Some(_)) => Err(invalid("pool", "there are several; name one with --pool")),
         }

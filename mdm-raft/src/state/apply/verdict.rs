@@ -20,6 +20,7 @@ use crate::{
         State,
         limits::MAX_VERDICTS,
         model::{Component, Kind, Severity, Status},
+        why::time_left,
     },
 };
 
@@ -96,7 +97,10 @@ impl State {
             true => ("", Severity::Info),
             false => ("", Severity::Warning),
         };
-        let what = format!("{planned}{}{kept_out}", lost.why);
+        let what = match lost.whole && planned.is_empty() {
+            true => format!("is down ({}){kept_out}", lost.why),
+            false => format!("{planned}{}{kept_out}", lost.why),
+        };
         Deed::new(kind, self.sds_label(SdsId(lost.sds_id)), what).severe(severity)
     }
 
@@ -116,7 +120,7 @@ impl State {
     }
 
     pub(super) fn sds_returned_deed(&self, returned: &proto::SdsReturned) -> Deed {
-        Deed::new("sds.return", self.sds_label(SdsId(returned.sds_id)), "is heard again")
+        Deed::new("sds.return", self.sds_label(SdsId(returned.sds_id)), "is active again")
     }
 
     fn carry_out_one(&mut self, context: Context, verdict: &Verdict) -> Effect {
@@ -159,10 +163,10 @@ impl State {
 
     /// Checks that a verdict is about the registered process and is the command's only verdict for that SDS.
     fn may_stand(&self, verdict: Option<&Verdict>, named: &mut BTreeSet<SdsId>) -> Result<(), Refusal> {
-        let verdict = verdict.ok_or_else(|| validate::invalid("verdict", "it says nothing"))?;
+        let verdict = verdict.ok_or_else(|| validate::invalid("verdict", "it is empty"))?;
         let object = format!("sds {}", verdict.sds());
         if !named.insert(verdict.sds()) {
-            return Err(validate::invalid(object, "it is judged twice in one command"));
+            return Err(validate::invalid(object, "it has two verdicts in one command"));
         }
         self.registered_process(verdict.sds(), verdict.process())?;
         if let Verdict::Lost(lost) = verdict {
@@ -204,7 +208,10 @@ impl State {
         let id = SdsId(returned.sds_id);
         let alive = self.sds.get(id).is_some_and(|sds| sds.alive);
         if let Some(until) = self.sds_kept_out(id, context.log_time).filter(|_| !alive) {
-            let what = format!("it was lost too often lately, and is taken back at log time {until}");
+            let what = format!(
+                "it has failed too often recently, so its readmission is delayed by another {}",
+                time_left(context.log_time, until)
+            );
             return Err(Refusal::new(ErrorCode::Precondition, self.sds_label(id), what));
         }
         let mut devices = self.present_lives(id, &returned.devices);
@@ -218,7 +225,7 @@ impl State {
             sds.proven_dead = false;
         });
         let component = Component { kind: Kind::Sds, id: id.get() };
-        self.note_status(context, component, Status::Active, "heard again".to_owned());
+        self.note_status(context, component, Status::Active, "heartbeats resumed".to_owned());
         for device in devices {
             self.devices.update(*device, |device| device.serve(true, context.log_time));
         }

@@ -30,16 +30,16 @@ impl State {
         let size = volume_size(&object, create.size_bytes)?;
         let token_mode = validate::token_mode(create.token_mode)?;
         if create.wrapped_key.len() > MAX_WRAPPED_KEY_BYTES {
-            let what = format!("its wrapped key has {} bytes", create.wrapped_key.len());
+            let what = format!(
+                "its wrapped key has {} bytes, and the maximum is {MAX_WRAPPED_KEY_BYTES}",
+                create.wrapped_key.len()
+            );
             return Err(validate::invalid(object, what));
         }
         let pool = self.pool_or_only(&create.pool)?;
         let pool_id = pool.id;
         if self.pgs_of(pool_id).next().is_none() {
-            let what = format!(
-                "pool {} has no place yet: its {} copies need as many SDSs (or fault sets) with a device in service",
-                pool.name, pool.copies
-            );
+            let what = self.describe_unplaced(pool);
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         self.room_for(&object, pool, size, ByteCount(0))?;
@@ -78,7 +78,7 @@ impl State {
 
     pub(super) fn create_volume_deed(create: &proto::CreateVolume) -> Deed {
         let encrypted = if create.wrapped_key.is_empty() { "" } else { ", encrypted" };
-        let what = format!("created with {} bytes{encrypted}", create.size_bytes);
+        let what = format!("created with {}{encrypted}", format_size(create.size_bytes));
         Deed::new("volume.create", format!("volume {}", create.name), what)
     }
 
@@ -90,8 +90,8 @@ impl State {
             return Ok(());
         }
         let what = format!(
-            "pool {} would have {} of volumes, above its over-commit limit of {} ({OVERCOMMIT_RATIO} times its disks, divided \
-             by the copies); add devices or choose a smaller size",
+            "pool {} would have {} of volumes, above its over-commit limit of {} ({OVERCOMMIT_RATIO} times its disks, \
+             divided by the copies); add devices or choose a smaller size",
             pool.name,
             format_size(total),
             format_size(usage.limit().get())
@@ -106,11 +106,16 @@ impl State {
         let object = format!("volume {}", volume.name);
         let size = volume_size(&object, resize.size_bytes)?;
         if size < old {
-            let what = format!("it has {old} bytes and cannot shrink to {size}");
+            let what = format!(
+                "its size is {}, and this command cannot shrink it to {}",
+                format_size(old.get()),
+                format_size(size.get())
+            );
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         if volume.frozen && size != old {
-            let what = "it is a snapshot and stays as it is; let it be written, or make a clone of it";
+            let what = "it is a read-only snapshot and cannot be resized; clone it, or run `pflex snapshot \
+                 make-writable` first";
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         }
         self.not_being_cut(volume)?;
@@ -122,7 +127,7 @@ impl State {
     }
 
     pub(super) fn resize_volume_deed(resize: &proto::ResizeVolume) -> Deed {
-        let what = format!("resized to {} bytes", resize.size_bytes);
+        let what = format!("resized to {}", format_size(resize.size_bytes));
         Deed::new("volume.resize", format!("volume {}", resize.name), what)
     }
 
@@ -140,7 +145,7 @@ impl State {
         let sdc = sdc.id;
         let access = validate::access(map.access)?;
         if frozen && access == Access::ReadWrite {
-            let what = "it is a snapshot, which nobody can write; map it read-only, or let it be written first";
+            let what = "it is a read-only snapshot; map it read-only, or run `pflex snapshot make-writable` first";
             return Err(Refusal::new(ErrorCode::Precondition, format!("volume {}", map.volume), what));
         }
         if access == Access::ReadWrite && self.is_limited_to_reading(volume) {
@@ -175,10 +180,10 @@ impl State {
     pub(super) fn map_volume_deed(map: &proto::MapVolume) -> Deed {
         let limits = match (map.iops_limit, map.bandwidth_limit) {
             (0, 0) => String::new(),
-            (iops, bandwidth) => format!(", at most {iops} operations and {bandwidth} bytes a second (0: any)"),
+            (iops, bandwidth) => format!(", limits: {}, {}", describe_iops(iops), describe_bandwidth(bandwidth)),
         };
         let access = if map.access() == proto::Access::ReadOnly { "read-only" } else { "read-write" };
-        let what = format!("mapped to sdc {}, {access}{}", map.sdc, limits);
+        let what = format!("mapped to client {}, {access}{}", map.sdc, limits);
         Deed::new("volume.map", format!("volume {}", map.volume), what)
     }
 
@@ -189,7 +194,7 @@ impl State {
         let sdc = self.named_sdc(&limit.sdc)?.id;
         let Some(mapping) = self.mapping(volume, sdc).cloned() else {
             let object = format!("volume {}", limit.volume);
-            return Err(Refusal::new(ErrorCode::NotFound, object, format!("it is not mapped to sdc {}", limit.sdc)));
+            return Err(Refusal::new(ErrorCode::NotFound, object, format!("it is not mapped to client {}", limit.sdc)));
         };
         self.mappings.put(Mapping {
             iops_limit: limit.iops_limit.unwrap_or(mapping.iops_limit),
@@ -200,10 +205,9 @@ impl State {
     }
 
     pub(super) fn limit_mapping_deed(limit: &proto::LimitMapping) -> Deed {
-        let said = |what: &str, limit: Option<u64>| limit.map(|limit| format!("{limit} {what} a second"));
-        let limits = [said("operations", limit.iops_limit), said("bytes", limit.bandwidth_limit)];
+        let limits = [limit.iops_limit.map(describe_iops), limit.bandwidth_limit.map(describe_bandwidth)];
         let limits = limits.into_iter().flatten().collect::<Vec<_>>().join(", ");
-        let what = format!("sdc {} limited to {limits} (0: any)", limit.sdc);
+        let what = format!("limits of client {} set to {limits}", limit.sdc);
         Deed::new("volume.limits", format!("volume {}", limit.volume), what)
     }
 
@@ -214,13 +218,13 @@ impl State {
         let sdc = self.named_sdc(&unmap.sdc)?.id;
         if self.mappings.remove((volume, sdc)).is_none() {
             let object = format!("volume {}", unmap.volume);
-            return Err(Refusal::new(ErrorCode::NotFound, object, format!("it is not mapped to sdc {}", unmap.sdc)));
+            return Err(Refusal::new(ErrorCode::NotFound, object, format!("it is not mapped to client {}", unmap.sdc)));
         }
         Ok(Answer::Unmapped(self.revoke_tokens(context, volume)))
     }
 
     pub(super) fn unmap_volume_deed(unmap: &proto::UnmapVolume) -> Deed {
-        let what = format!("unmapped from sdc {}", unmap.sdc);
+        let what = format!("unmapped from client {}", unmap.sdc);
         Deed::new("volume.unmap", format!("volume {}", unmap.volume), what)
     }
 
@@ -250,8 +254,8 @@ impl State {
 
     pub(super) fn approve_sdc_deed(approve: &proto::ApproveSdc) -> Deed {
         let what = match approve.approved {
-            true => "approved: it may use what is mapped to it",
-            false => "its approval was taken back: it gets no tokens, and those it had are void",
+            true => "approved: it may use the volumes mapped to it",
+            false => "approval withdrawn: its IO tokens are revoked, and it gets no new ones",
         };
         Deed::new("sdc.approve", format!("sdc {}", approve.name), what)
     }
@@ -287,7 +291,7 @@ impl State {
         self.not_protected(context, volume)?;
         if let Some(mapping) = self.mappings_of(id).next() {
             let sdc = self.sdcs.get(mapping.sdc).map_or_else(|| SdcId::to_string(&mapping.sdc), |sdc| sdc.name.clone());
-            let what = format!("it is mapped to sdc {sdc}; unmap it first");
+            let what = format!("it is mapped to client {sdc}; unmap it first");
             return Err(Refusal::new(ErrorCode::InUse, format!("volume {name}"), what));
         }
         Ok(())
@@ -297,7 +301,7 @@ impl State {
 pub(super) fn volume_size(object: &str, bytes: u64) -> Result<ByteCount, Refusal> {
     let block = u64::from(BLOCK_SIZE);
     if bytes == 0 {
-        return Err(validate::invalid(object, format!("a size of 0; give a multiple of {block} bytes")));
+        return Err(validate::invalid(object, format!("the size must not be 0; give a multiple of {block} bytes")));
     }
     if !bytes.is_multiple_of(block) {
         let what = format!(
@@ -309,8 +313,16 @@ pub(super) fn volume_size(object: &str, bytes: u64) -> Result<ByteCount, Refusal
     if bytes > MAX_VOLUME_BYTES {
         return Err(validate::invalid(
             object,
-            format!("{bytes} bytes is over the limit of {MAX_VOLUME_BYTES} (1 PiB)"),
+            format!("{} is over the limit of {}", format_size(bytes), format_size(MAX_VOLUME_BYTES)),
         ));
     }
     Ok(ByteCount(bytes))
+}
+
+fn describe_iops(limit: u64) -> String {
+    if limit == 0 { "unlimited IOPS".to_owned() } else { format!("{limit} IOPS") }
+}
+
+fn describe_bandwidth(limit: u64) -> String {
+    if limit == 0 { "unlimited bandwidth".to_owned() } else { format!("{}/s", format_size(limit)) }
 }

@@ -75,7 +75,7 @@ impl State {
                 let leaving: BTreeSet<DeviceId> = self.evacuated(sds, device).map(|device| device.id).collect();
                 let capacity = self.capacity_on(pool, |device| self.stays(device) && !leaving.contains(&device.id));
                 let without =
-                    if sds.is_empty() { format!("without device {device}") } else { format!("without sds {sds}") };
+                    if sds.is_empty() { format!("without device {device}") } else { format!("without server {sds}") };
                 let remedy = "add a device first, or lower the spare space (`pflex rebuild policy --spare`)";
                 self.holds(pool, facts, capacity, &without, remedy)
             }
@@ -100,7 +100,7 @@ impl State {
         }
         let (used, capacity) = (format_size(used.get()), format_size(capacity.get()));
         Err(DoesNotFit(format!(
-            "pool {}: it holds {used}, and {condition} it has room for {capacity}; {remedy}",
+            "pool {}: it holds {used}, and {condition} its capacity would be {capacity}; {remedy}",
             pool.name
         )))
     }

@@ -28,7 +28,7 @@ impl State {
         }
         for volume in self.volumes.values().filter(|volume| !volume.frozen) {
             let (name, head) = (&volume.name, volume.head);
-            hold!(heads[&(volume.vtree, head)] == 1, "volume {name} writes layer {head}, which another one has");
+            hold!(heads[&(volume.vtree, head)] == 1, "volume {name} writes layer {head}, which another volume uses");
         }
         let most = snapshots.values().max().copied().unwrap_or_default();
         hold!(most <= MAX_SNAPSHOTS_PER_VOLUME, "a volume has {most} snapshots");
@@ -39,7 +39,7 @@ impl State {
     fn check_head(&self, volume: &Volume) -> Result<(), String> {
         let (name, head) = (&volume.name, volume.head);
         let follows = volume.policy.is_none_or(|policy| self.policies.contains(policy));
-        hold!(follows, "volume {name} follows a policy that is gone");
+        hold!(follows, "volume {name} is on a deleted schedule");
         let Some(tree) = self.trees.get(volume.vtree) else {
             let plain = head == volume.layer && !volume.frozen && volume.of.is_none() && volume.cut.is_none();
             hold!(plain, "volume {name} has layers and no tree");
@@ -48,22 +48,22 @@ impl State {
         hold!(tree.pool == volume.pool, "volume {name} is in another pool than its tree");
         hold!(tree.layers.counts(head) == Counts::As(head), "volume {name} has layer {head}, which is not alive");
         let seen = tree.layers.live.iter().any(|node| node.below == Some(head));
-        hold!(volume.frozen || !seen, "volume {name} writes layer {head}, on which others stand");
+        hold!(volume.frozen || !seen, "volume {name} writes layer {head}, which has child layers");
         Ok(())
     }
 
     fn check_tree(&self, tree: &VolumeTree) -> Result<(), String> {
         let id = tree.id;
-        tree.layers.check().map_err(|(what, layer)| format!("tree {id} cannot be: {what} of layer {layer}"))?;
+        tree.layers.check().map_err(|(what, layer)| format!("tree {id} is invalid: {what} of layer {layer}"))?;
         let volumes = self.volumes_of_tree(id).count();
         hold!(volumes > 0, "tree {id} has no volume");
         hold!(volumes <= MAX_TREE_VOLUMES, "tree {id} has {volumes} volumes");
-        hold!(self.settled(tree) == tree.layers, "tree {id} has layers that nobody has");
+        hold!(self.settled(tree) == tree.layers, "tree {id} has unreferenced layers");
         if let Some(moving) = &tree.moving {
             let is_here = |volume: &VolumeId| self.volumes.get(*volume).is_some_and(|volume| volume.vtree == id);
             let lives = |layer: &LayerId| tree.layers.counts(*layer) == Counts::As(*layer);
             hold!(moving.volumes.iter().all(is_here), "tree {id} moves a volume that it does not have");
-            hold!(moving.closed.union(&moving.copying).all(lives), "tree {id} has let go of a layer that is copied");
+            hold!(moving.closed.union(&moving.copying).all(lives), "tree {id} released a layer that is being copied");
             hold!(self.pools.contains(moving.to_pool), "tree {id} moves volumes to a pool that is gone");
         }
         let servers = self.devices.values().filter(|device| device.pool == Some(tree.pool)).map(|device| device.sds);
@@ -74,26 +74,34 @@ impl State {
     }
 
     fn check_cuts(&self) -> Result<(), String> {
-        hold!(self.cuts.len() <= MAX_CUTS, "{} cuts are open", self.cuts.len());
+        hold!(self.cuts.len() <= MAX_CUTS, "{} barriers are open", self.cuts.len());
         let mut names = BTreeSet::new();
         for cut in self.cuts.values() {
             let id = cut.id;
-            hold!(id <= self.counters().cut, "cut {id} has a number that was never given out");
+            hold!(id <= self.counters().cut, "barrier {id} has an id that was never allocated");
             for one in &cut.volumes {
                 let Some(volume) = self.volumes.get(one.volume).filter(|volume| volume.cut == Some(id)) else {
-                    return Err(format!("volume {} does not know that it is in cut {id}", one.volume));
+                    return Err(format!("volume {} is not marked as part of barrier {id}", one.volume));
                 };
                 let tree = self.trees.get(volume.vtree).map(|tree| &tree.layers);
                 let stands = tree.and_then(|tree| tree.live.iter().find(|node| node.layer == volume.head));
                 let stands = stands.is_some_and(|node| node.below == Some(one.from));
-                hold!(stands, "volume {} does not stand on what cut {id} closes", volume.name);
-                hold!(one.name.is_empty() || names.insert(&one.name), "two cuts make a volume {}", one.name);
-                hold!(self.volume_by_name(&one.name).is_none(), "cut {id} makes a volume {}, which is there", one.name);
+                hold!(stands, "the head of volume {} is not on the layer that barrier {id} closes", volume.name);
+                hold!(one.name.is_empty() || names.insert(&one.name), "two barriers create volume {}", one.name);
+                hold!(
+                    self.volume_by_name(&one.name).is_none(),
+                    "barrier {id} creates volume {}, which exists",
+                    one.name
+                );
             }
         }
         let lost = |volume: &&Volume| volume.cut.is_some_and(|cut| !self.cuts.contains(cut));
         let lost = self.volumes.values().find(lost);
-        hold!(lost.is_none(), "volume {} is in a cut that is over", lost.map_or("", |volume| volume.name.as_str()));
+        hold!(
+            lost.is_none(),
+            "volume {} is in a barrier that has ended",
+            lost.map_or("", |volume| volume.name.as_str())
+        );
         Ok(())
     }
 
@@ -121,10 +129,7 @@ impl State {
                 hold!(is != Counts::Newer, "tree {id} has forgotten layer {layer}");
                 // A late report also brings back layers that were deleted in the meantime.
                 let is_late = is_reported && !was_recovering;
-                hold!(
-                    was != Counts::OfNobody || is == was || is_late,
-                    "tree {id} found something of nobody's layer {layer}"
-                );
+                hold!(was != Counts::OfNobody || is == was || is_late, "tree {id} revived the released layer {layer}");
             }
             for volume in self.volumes_of_tree(id).filter(|_| !is_reported) {
                 let was = self.volumes.changes().find(|(changed, ..)| *changed == volume.id);
@@ -136,14 +141,14 @@ impl State {
                 let (was, is) = (before.view(head), now.layers.view(volume.head));
                 let sees = |layer: &&LayerId| was.sees(**layer, ByteOffset(0)) != is.sees(**layer, ByteOffset(0));
                 let other = known.iter().find(sees);
-                hold!(other.is_none(), "volume {} sees layer {other:?} otherwise than before", volume.name);
+                hold!(other.is_none(), "volume {} changed its view of layer {other:?}", volume.name);
             }
         }
         for (id, before, now) in self.volumes.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
             hold!(now.head >= before.head, "volume {id} went back to layer {}", now.head);
             let moved = now.frozen && (!before.frozen || now.head != before.head);
-            hold!(!moved, "snapshot {id} is not what it was");
+            hold!(!moved, "snapshot {id} has changed");
         }
         self.check_attempts()
     }
@@ -164,12 +169,15 @@ impl State {
                 (pg.config.primary, pg.config.primary.and_then(member))
             };
             let stays = before.zip(now).is_some_and(|(before, now)| leads(before) == leads(now));
-            hold!(stays || !self.is_cutting(id.pool), "a cut goes on though pg {id} has another primary");
+            hold!(
+                stays || !self.is_cutting(id.pool),
+                "a barrier attempt continues although pg {id} changed its primary"
+            );
         }
         for (id, before, _) in self.cuts.changes().filter(|(.., now)| now.is_none()) {
             let void = before.and_then(|cut| cut.void.as_ref());
             let made = self.volumes.values().any(|volume| volume.taken == Some(id));
-            hold!(void.is_none() || !made, "cut {id} was void and has made something");
+            hold!(void.is_none() || !made, "barrier {id} was void and created a volume");
         }
         Ok(())
     }

@@ -48,7 +48,7 @@ impl State {
         self.check_people()?;
         self.check_properties()?;
         let sums = Sums::of(self);
-        hold!(self.sums.missing == sums.missing, "the copies that pools lack differ from the groups");
+        hold!(self.sums.missing == sums.missing, "the missing replica counts differ from the PGs");
         self.check_jobs()?;
         hold!(self.sums == sums, "the bytes of pools differ from the tables");
         Ok(())
@@ -62,7 +62,7 @@ impl State {
         hold!(self.secrets.len() <= 2, "{} generations of the secret are valid", self.secrets.len());
         for row in self.secrets.values() {
             let retiring = row.key < cluster.newest_key;
-            hold!(retiring == row.last_expiry.is_some(), "generation {} of the secret is in a strange state", row.key);
+            hold!(retiring == row.last_expiry.is_some(), "generation {} of the secret is in an invalid state", row.key);
         }
         let retiring = self.retiring_key();
         let orphan = self
@@ -80,12 +80,12 @@ impl State {
         let orphan = self.passwords.keys().find(|user| !self.users.contains(*user));
         hold!(orphan.is_none(), "a password is left of user {orphan:?}");
         let orphan = self.credentials.values().find(|one| one.user.is_some_and(|user| !self.users.contains(user)));
-        hold!(orphan.is_none(), "a credential is left of somebody who is gone: {orphan:?}");
+        hold!(orphan.is_none(), "a credential remains for a deleted user: {orphan:?}");
         hold!(self.credentials.len() <= MAX_CREDENTIALS, "{} credentials", self.credentials.len());
         hold!(self.join_tokens.len() <= MAX_JOIN_TOKENS, "{} join tokens", self.join_tokens.len());
         hold!(self.authorities.len() <= MAX_AUTHORITIES, "{} authorities", self.authorities.len());
         let newest = self.authorities.values().next_back().map(|authority| authority.generation);
-        hold!(self.authority_keys.keys().all(|key| Some(key) == newest), "an authority that does not sign has a key");
+        hold!(self.authority_keys.keys().all(|key| Some(key) == newest), "a CA that does not sign has a key");
         Ok(())
     }
 
@@ -111,7 +111,7 @@ impl State {
             // S25: the placement group (PG) count can only double.
             let (first, now) = (pool.first_pg_count, pool.pg_count);
             let came_so = first.is_power_of_two() && now.is_power_of_two() && first <= now && now <= MAX_PGS_PER_POOL;
-            hold!(came_so, "pool {} was made with {first} groups and has {now}", pool.name);
+            hold!(came_so, "pool {} was created with {first} PGs and has {now}", pool.name);
         }
         for set in self.fault_sets.values() {
             hold!(self.domains.contains(set.domain), "fault set {} is in no domain", set.name);
@@ -121,17 +121,17 @@ impl State {
         let former_sdcs: BTreeSet<&str> = self.sdcs.values().filter_map(|sdc| sdc.former_name.as_deref()).collect();
         for sds in self.sds.values() {
             let free = !former_sds.contains(sds.name.as_str());
-            hold!(free, "sds {} has the name that another answers to until it restarts", sds.name);
+            hold!(free, "sds {} uses the reserved former name of another", sds.name);
             hold!(self.domains.contains(sds.domain), "sds {} is in no domain", sds.name);
             if let Some(set) = sds.fault_set {
                 let set = self.fault_sets.get(set);
-                hold!(set.is_some_and(|set| set.domain == sds.domain), "sds {} is in a strange fault set", sds.name);
+                hold!(set.is_some_and(|set| set.domain == sds.domain), "sds {} is in an invalid fault set", sds.name);
             }
             hold!(!sds.alive || sds.registration.is_some(), "sds {} is alive and was never seen", sds.name);
         }
         for sdc in self.sdcs.values() {
             let free = !former_sdcs.contains(sdc.name.as_str());
-            hold!(free, "sdc {} has the name that another answers to until it restarts", sdc.name);
+            hold!(free, "sdc {} uses the reserved former name of another", sdc.name);
         }
         for device in self.devices.values() {
             let Some(sds) = self.sds.get(device.sds) else {
@@ -140,10 +140,10 @@ impl State {
             hold!(!device.alive || sds.alive, "device {} is alive on a lost SDS", device.id);
             hold!(!device.alive || device.lost_at.is_none(), "device {} is alive and lost", device.id);
             let lent = sds.protected.is_some() && device.draining.is_some();
-            hold!(!device.lent || lent, "device {} is lent to no protected maintenance", device.id);
+            hold!(!device.lent || lent, "device {} drains temporarily without a protected maintenance", device.id);
             if let Some(pool) = device.pool {
                 let pool = self.pools.get(pool);
-                hold!(pool.is_some_and(|p| p.domain == sds.domain), "device {} is in a strange pool", device.id);
+                hold!(pool.is_some_and(|p| p.domain == sds.domain), "device {} is in an invalid pool", device.id);
             }
         }
         Ok(())
@@ -157,7 +157,7 @@ impl State {
             *placed.entry(id.pool).or_default() += 1;
             hold!(id.index.get() < pool.pg_count, "pg {id} is beyond its pool");
             hold!(pg.copies() == pool.copies as usize, "pg {id} has {} replicas", pg.replicas.len());
-            hold!(pg.config.in_sync.len() <= pg.copies(), "pg {id} has more copies in sync than it should have");
+            hold!(pg.config.in_sync.len() <= pg.copies(), "pg {id} has too many in-sync replicas");
             self.check_move(pg)?;
 
             // I5: no two replicas share an SDS or fault set, except for the source of a move.
@@ -165,20 +165,20 @@ impl State {
             let mut servers = BTreeSet::new();
             for replica in &pg.replicas {
                 let Some(device) = self.devices.get(*replica) else {
-                    return Err(format!("pg {id} has a copy on device {replica}, which is not there"));
+                    return Err(format!("pg {id} has a replica on device {replica}, which does not exist"));
                 };
-                hold!(device.pool == Some(pool.id), "pg {id} has a copy on device {replica} of another pool");
+                hold!(device.pool == Some(pool.id), "pg {id} has a replica on device {replica} of another pool");
                 if pg.leaving == Some(*replica) {
                     continue;
                 }
-                hold!(servers.insert(device.sds), "pg {id} has two copies on sds {}", device.sds);
+                hold!(servers.insert(device.sds), "pg {id} has two replicas on sds {}", device.sds);
                 let domain = self.sds.get(device.sds).map(super::model::Sds::fault_domain);
-                hold!(domain.is_some_and(|d| domains.insert(d)), "pg {id} has two copies in one fault set");
+                hold!(domain.is_some_and(|d| domains.insert(d)), "pg {id} has two replicas in one fault set");
             }
 
             let config = &pg.config;
             hold!(config.epoch.get() > 0, "pg {id} has no epoch");
-            hold!(!config.in_sync.is_empty(), "pg {id} has no in-sync copy");
+            hold!(!config.in_sync.is_empty(), "pg {id} has no in-sync replica");
             let mut members: BTreeSet<DeviceId> = BTreeSet::new();
             for member in &config.in_sync {
                 hold!(members.insert(member.device), "pg {id} has device {} in sync twice", member.device);
@@ -186,24 +186,24 @@ impl State {
                 let device = self.devices.get(member.device);
                 hold!(
                     device.is_some_and(|d| d.sds == member.sds && d.incarnation >= member.incarnation),
-                    "pg {id}: {member} is a life its device has not had"
+                    "pg {id}: {member} is an incarnation that its device never had"
                 );
             }
             for holder in &pg.holders {
-                hold!(pg.replicas.contains(&holder.device), "pg {id}: {holder} has everything and is no replica");
+                hold!(pg.replicas.contains(&holder.device), "pg {id}: {holder} is a holder and no replica");
                 let device = self.devices.get(holder.device);
                 hold!(
                     device.is_some_and(|d| d.sds == holder.sds && d.incarnation >= holder.incarnation),
-                    "pg {id}: {holder} is a life its device has not had"
+                    "pg {id}: {holder} is an incarnation that its device never had"
                 );
             }
             hold!(
                 pg.is_activated() || config.in_sync.iter().all(|member| pg.holders.contains(member)),
-                "pg {id} has a copy in sync that may lack something"
+                "pg {id} has an in-sync replica that is not a holder"
             );
             hold!(
                 pg.is_activated() || pg.holders.len() > config.in_sync.len(),
-                "pg {id} is to be activated for nothing"
+                "pg {id} awaits an unnecessary activation"
             );
             if pool.frozen.contains_key(&id.index) {
                 hold!(config.primary.is_none(), "pg {id} is frozen and has a primary");
@@ -213,26 +213,26 @@ impl State {
                 // I3 and S2: the primary is an in-sync replica in its current incarnation.
                 Some(primary) => hold!(
                     config.member(primary).is_some_and(|member| self.is_alive(member)),
-                    "pg {id}: primary {primary} is not an in-sync copy that is alive"
+                    "pg {id}: primary {primary} is not a live in-sync replica"
                 ),
                 None => hold!(
                     self.is_recovering() || !pg.complete().iter().any(|member| serves(pg, member)),
-                    "pg {id} is unavailable although an in-sync copy is alive"
+                    "pg {id} is unavailable although an in-sync replica is alive"
                 ),
             }
             // S14: only complete replicas are marked as having lost unflushed writes, and no marked replica serves.
             hold!(
                 pg.forgot.iter().all(|device| pg.is_complete_on(*device)),
-                "pg {id}: a copy that does not count has forgotten something"
+                "pg {id}: an incomplete replica is marked as having lost unflushed writes"
             );
             hold!(
                 config.primary.is_none() || !config.in_sync.iter().any(|member| pg.forgot.contains(&member.device)),
-                "pg {id} is served and waits for memory"
+                "pg {id} is served and waits for unflushed writes"
             );
         }
         for (pool, count) in placed {
             let all = self.pools.get(pool).map_or(0, |pool| pool.pg_count);
-            hold!(count == all, "pool {pool} has {count} of {all} groups placed");
+            hold!(count == all, "pool {pool} has {count} of {all} PGs placed");
         }
         Ok(())
     }
@@ -241,15 +241,15 @@ impl State {
     fn check_move(&self, pg: &Pg) -> Result<(), String> {
         let (Some(leaving), Some(newcomer)) = (pg.leaving, pg.newcomer()) else { return Ok(()) };
         let id = pg.id;
-        hold!(leaving != newcomer, "pg {id} has a copy that moves to where it is");
-        hold!(pg.replicas.contains(&leaving), "pg {id} has a copy that moves from device {leaving}, where none is");
+        hold!(leaving != newcomer, "pg {id} moves a replica to its own device");
+        hold!(pg.replicas.contains(&leaving), "pg {id} moves a replica from device {leaving}, which has none");
         let others = pg.replicas.iter().filter(|device| **device == newcomer).count();
-        hold!(others == 1, "pg {id} has a copy that moves to where another one is");
+        hold!(others == 1, "pg {id} moves a replica to a device that has one");
         let there = pg.is_complete_on(newcomer) || self.devices.get(newcomer).is_some_and(|d| d.alive);
-        hold!(there || self.is_recovering(), "pg {id} has a copy that moves to device {newcomer}, which is lost");
+        hold!(there || self.is_recovering(), "pg {id} moves a replica to device {newcomer}, which is down");
         hold!(
             self.is_recovering() || pg.config.primary.is_some() || pg.is_complete_on(newcomer),
-            "pg {id} has a copy that moves and nobody who could fill it"
+            "pg {id} moves a replica and has no primary"
         );
         Ok(())
     }
@@ -260,12 +260,12 @@ impl State {
             for pg in self.pgs.values() {
                 hold!(pg.config.primary.is_none(), "pg {} has a primary during a recovery", pg.id);
                 let base = self.group_reports.get(pg.id).is_some_and(|row| row.base.is_some());
-                hold!(base, "pg {}: nobody knows what the backup said of it", pg.id);
+                hold!(base, "pg {} has no baseline configuration from the backup", pg.id);
             }
         }
         hold!(
             self.is_recovering() || self.known_trees.values().all(|known| self.is_dormant(known.tree.pool)),
-            "trees of before a restore wait for its end, which came"
+            "reported trees remain after the recovery has ended"
         );
         for device in self.devices.values().filter(|device| device.awaited) {
             hold!(!device.alive, "device {} is alive and has not reported since the restore", device.id);
@@ -352,7 +352,7 @@ impl State {
         let sources = self.bad_tokens.len();
         hold!(sources <= MAX_BAD_SOURCES + 1, "{sources} sources of refused tokens are kept");
         let untold = self.bad_tokens.values().find(|row| row.told_at.is_none());
-        hold!(untold.is_none(), "nobody was told of the tokens refused of {:?}", untold.map(|row| row.source));
+        hold!(untold.is_none(), "the rejected tokens of {:?} were never reported", untold.map(|row| row.source));
         Ok(())
     }
 
@@ -384,7 +384,7 @@ impl State {
                 let surplus = now.copies() < before.copies() && now.config.in_sync.len() == now.copies();
                 hold!(
                     !holds_data(id) || surplus || given_up.count() <= come.count(),
-                    "pg {id} gave up the place of a copy that was in sync"
+                    "pg {id} reassigned an in-sync replica"
                 );
                 // The source of a move leaves only if that does not reduce redundancy.
                 let gone = before.leaving.filter(|device| !now.replicas.contains(device));
@@ -393,7 +393,7 @@ impl State {
                         || !holds_data(id)
                         || now.forced
                         || now.config.in_sync.len() >= before.config.in_sync.len(),
-                    "pg {id} has fewer copies after one has moved"
+                    "pg {id} has fewer replicas after a move"
                 );
                 let (old, new) = (&before.config, &now.config);
                 // S11: without a new epoch, a configuration can only be activated or have its holders restart.
@@ -407,7 +407,7 @@ impl State {
                 let known = |member: &Member| before.is_complete_on(member.device);
                 hold!(
                     !holds_data(id) || now.forced || before.is_activated() || new.in_sync.iter().all(known),
-                    "pg {id} takes in a copy while its configuration is not activated"
+                    "pg {id} adds a replica while its configuration is not activated"
                 );
                 hold!(new.epoch > old.epoch, "pg {id} changed from epoch {} to {}", old.epoch, new.epoch);
                 hold!(new.volatility >= old.volatility, "pg {id} went back in volatility");
@@ -420,7 +420,7 @@ impl State {
                         || new.primary.is_none()
                         || new.volatility > old.volatility
                         || new.in_sync.iter().any(kept),
-                    "pg {id} is served without its memory under volatility id {}",
+                    "pg {id} lost its unflushed writes and kept volatility id {}",
                     new.volatility
                 );
             }
@@ -428,9 +428,9 @@ impl State {
         self.check_doubled()?;
         for (id, before, now) in self.devices.changes() {
             if let (Some(before), Some(now)) = (before, now) {
-                hold!(now.incarnation >= before.incarnation, "device {id} went back to an older life");
+                hold!(now.incarnation >= before.incarnation, "device {id} went back to an older incarnation");
                 let lost = before.alive && !now.alive;
-                hold!(!lost || now.lost_at.is_some(), "device {id} was lost and nobody knows since when");
+                hold!(!lost || now.lost_at.is_some(), "device {id} went down without a timestamp");
                 // `lost_at` restarts when the SDS leaves maintenance.
                 let (sds, missed) = (now.sds, Some(self.log_time()));
                 let left = |sds: &super::model::Sds| sds.maintenance.is_some() && !self.is_in_maintenance(sds.id);
@@ -439,7 +439,7 @@ impl State {
                     continue;
                 }
                 let aged = !before.alive && !now.alive && before.lost_at != now.lost_at;
-                hold!(!aged, "device {id} is lost since another time than before");
+                hold!(!aged, "device {id} changed the time at which it went down");
             }
         }
         for (id, before, now) in self.sds.changes() {
@@ -451,19 +451,19 @@ impl State {
             for pg in here() {
                 hold!(
                     !self.stays_without(pg, id).is_empty(),
-                    "sds {id} may stop and has the only copy of pg {}",
+                    "sds {id} entered maintenance with the only replica of pg {}",
                     pg.id
                 );
             }
             for pg in here() {
                 let leads = pg.config.primary.and_then(|device| self.sds_of(device)) == Some(id);
-                hold!(!leads, "sds {id} may stop and leads pg {}", pg.id);
+                hold!(!leads, "sds {id} entered maintenance as the primary of pg {}", pg.id);
             }
         }
         for (_, before, now) in self.jobs.changes() {
             if let (Some(before), Some(now)) = (before, now) {
                 hold!(!before.is_finished(), "rebuild {} changed after it was done", now.id);
-                hold!(now.groups_done >= before.groups_done, "rebuild {} has undone groups", now.id);
+                hold!(now.groups_done >= before.groups_done, "the progress of rebuild {} decreased", now.id);
             }
         }
         for (id, before, now) in self.volumes.changes() {
@@ -480,20 +480,20 @@ impl State {
         for (id, before, now) in self.pools.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
             let (name, was, is) = (&now.name, before.pg_count, now.pg_count);
-            hold!(before.first_pg_count == now.first_pg_count, "pool {name} was made with another number of groups");
+            hold!(before.first_pg_count == now.first_pg_count, "pool {name} changed its initial PG count");
             if was == is {
                 continue;
             }
-            hold!(was < is, "pool {name} went from {was} groups to {is}");
+            hold!(was < is, "pool {name} went from {was} PGs to {is}");
             let opened = self.pgs.changes().filter(|(pg, before, now)| {
                 pg.pool == id && before.zip(*now).is_some_and(|(before, now)| before.config.epoch < now.config.epoch)
             });
             let placed = self.pgs_of(id).filter(|pg| pg.id.index.get() < was).count();
-            hold!(opened.count() == placed, "pool {name} doubled and has groups of an epoch of before");
+            hold!(opened.count() == placed, "pool {name} was split and has PGs in an old epoch");
             for pg in self.pgs_of(id) {
                 let whole = PgId { index: PgIndex(pg.id.index.get() & (was - 1)), ..pg.id };
                 let same = self.pgs.get(whole).is_some_and(|whole| Pg { id: pg.id, ..whole.clone() } == *pg);
-                hold!(same, "pg {} differs from pg {whole}, of which it is a part", pg.id);
+                hold!(same, "pg {} differs from its parent pg {whole}", pg.id);
             }
         }
         Ok(())

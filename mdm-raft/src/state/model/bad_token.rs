@@ -42,7 +42,7 @@ impl Flaws {
             ("forged", self.forged),
             ("replayed", self.replayed),
             ("foreign", self.foreign),
-            ("of an unknown key", self.unknown_key),
+            ("signed with an unknown key", self.unknown_key),
             ("expired", self.expired),
             ("revoked", self.revoked),
         ]

@@ -45,8 +45,8 @@ impl Calendar {
     pub fn check_interval(&self, every_minutes: u32) -> Result<(), String> {
         if !DAY.is_multiple_of(every_minutes) && !every_minutes.is_multiple_of(DAY) {
             return Err(format!(
-                "an interval of {every_minutes} minutes cannot keep a time of day; give whole days, or an interval that \
-                 divides a day, like 15m or 6h"
+                "an interval of {every_minutes} minutes cannot be aligned to a time of day; give whole days, \
+                     or an interval that divides a day, like 15m or 6h"
             ));
         }
         let is_weekly = every_minutes.is_multiple_of(7 * DAY) && self.weekdays.count_ones() == 1;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use pflex_common::display::format_ms;
 use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 
 use super::Component;
@@ -24,6 +25,17 @@ pub enum Status {
     Stale,
     /// Heartbeats have timed out, or the component was declared down.
     Down,
+}
+
+impl Status {
+    /// Returns the word for sentences. `Display` gives the value of the API.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Stale => "stale",
+            Self::Down => "down",
+        }
+    }
 }
 
 impl fmt::Display for Status {
@@ -81,8 +93,12 @@ impl Health {
 /// Describes a clock skew relative to the leader. A negative `ahead_ms` means that the clock is behind.
 pub fn clock_words(ahead_ms: i64) -> String {
     let (ms, side) = (ahead_ms.unsigned_abs(), if ahead_ms > 0 { "ahead of" } else { "behind" });
-    let (s, tenths) = (ms / 1_000, ms % 1_000 / 100);
-    format!("its clock is {s}.{tenths} s {side} the leader's; IO goes on, and times in its log are not to be compared")
+    let skew = format_ms(ms);
+    // The console's alert rules recognize this message by its first three words.
+    format!(
+        "its clock is {skew} {side} the leader's; IO is not affected, but its log timestamps are off; check NTP on \
+         its host"
+    )
 }
 
 /// Log times of recent failures, from which the flap counters and the readmission delay are derived (S23).

@@ -85,11 +85,14 @@ impl DeviceFaults {
         let said = [
             of(
                 self.unreadable_blocks,
-                "reads of blocks that no copy can read: their data is lost unless it is written again",
+                "reads of blocks that are unreadable on every replica: their data is lost until it is rewritten",
             ),
-            of(self.scrub_mismatches, "copies differed although each was sound, and were made equal to the primary's"),
-            of(self.repaired_blocks, "blocks could not be read and were put back from another copy"),
-            of(self.scrub_bad_blocks, "unreadable blocks found by a scrub of the groups it leads"),
+            of(
+                self.scrub_mismatches,
+                "replicas differed despite valid checksums, and were overwritten from the primary",
+            ),
+            of(self.repaired_blocks, "unreadable blocks were repaired from another replica"),
+            of(self.scrub_bad_blocks, "unreadable blocks found by scrubbing the PGs for which it is the primary"),
         ];
         said.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }

@@ -1,36 +1,36 @@
-//! What an operator may tune while the cluster runs: each a number with a default and bounds.
+//! Cluster settings that an operator can change at runtime. Each is a number with a default and bounds.
 
 use std::collections::BTreeMap;
 
-/// Declares the settings once: key, unit, default, bounds, meaning.
+/// Declares each setting with its key, default, bounds and description.
 macro_rules! settings {
     ($($setting:ident = $key:literal, $default:literal, $least:literal..=$most:literal, $what:literal;)*) => {
-        /// One tunable number.
+        /// A cluster setting.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Setting {
             $(#[doc = $what] $setting,)*
         }
 
         impl Setting {
-            /// Every setting.
+            /// All settings.
             pub const ALL: &'static [Self] = &[$(Self::$setting),*];
 
-            /// Its name, with its unit at the end. Part of the format: never renamed.
+            /// Returns the key, which ends with the unit. Keys are stored, so they must never be renamed.
             pub const fn key(self) -> &'static str {
                 match self { $(Self::$setting => $key,)* }
             }
 
-            /// What holds until it is changed.
+            /// Returns the default value.
             pub const fn default(self) -> u64 {
                 match self { $(Self::$setting => $default,)* }
             }
 
-            /// The least and the most it may be.
+            /// Returns the minimum and maximum value.
             pub const fn bounds(self) -> (u64, u64) {
                 match self { $(Self::$setting => ($least, $most),)* }
             }
 
-            /// What it does, for people.
+            /// Returns the description shown to operators.
             pub const fn what(self) -> &'static str {
                 match self { $(Self::$setting => $what,)* }
             }
@@ -39,46 +39,46 @@ macro_rules! settings {
 }
 
 settings! {
-    // No safety hangs on silence: who takes over waits out leases (S6). A proof ends that wait, together with what the
-    // copy that takes over has seen itself (S8).
+    // Safety does not depend on this timeout, because a new primary waits for the old leases to expire (S6). It skips
+    // that wait only with a proof of death that its own observations confirm (S8).
     LivenessSilence = "liveness.silence_ms", 3_000, 1_000..=60_000,
-        "an SDS not heard for this long is lost, and so long a new leader waits before it judges";
+        "a server is down after this long without a heartbeat; a new leader waits as long before it decides";
     LivenessRefused = "liveness.refused_ms", 100, 50..=10_000,
-        "a broken stream and a refused connection are believed after this long";
+        "a server is down once its heartbeat stream is closed and its port has refused connections for this long";
     ProofOfDeath = "liveness.proof_of_death", 1, 0..=1,
-        "1: closed connections and refused new ones prove an SDS dead; 0: only silence counts (firewalls that refuse)";
+        "1: refused connections prove that a server is down; 0: only timeouts count (for rejecting firewalls)";
     DeviceStall = "liveness.device_stall_ms", 5_000, 1_000..=120_000,
-        "a device whose IO waits and does not progress for this long is lost";
+        "a device is down when its pending IO makes no progress for this long";
     HealthStale = "health.stale_ms", 30_000, 10_000..=600_000,
-        "a component whose last health report is this old is STALE; a map or request this far behind is reported as stuck";
+        "a component is stale after this long without a health report; a map or request this late counts as stuck";
     HealthDown = "health.down_ms", 60_000, 20_000..=3_600_000,
-        "a component whose last health report is this old is DOWN";
+        "a component is down after this long without a health report";
     ClockTolerance = "clock.tolerance_ms", 2_000, 0..=3_600_000,
-        "a component whose wall clock differs from the leader's by more is told of, and nothing else; 0: by any";
+        "warn if a component's wall clock differs from the leader's by more than this; 0: warn of any difference";
     HealthSample = "health.sample_ms", 60_000, 0..=3_600_000,
-        "how often health and sums are recorded (10 s at least); 0 records nothing";
+        "interval between samples of health and cluster metrics (at least 10 s); 0: no samples";
     ReadmissionMost = "readmission.most_ms", 300_000, 0..=3_600_000,
-        "how long a server or device that keeps failing is kept out at most (S23); 0 takes it back at once";
+        "maximum readmission delay for a server or device that keeps failing; 0: no delay";
     PoolFilling = "pool.filling_percent", 80, 1..=100,
-        "a pool is told of as filling up once the fullest of its devices is so full, and its health is still ok";
+        "a pool is reported as filling up when its fullest device reaches this level; health stays ok";
     PoolNearlyFull = "pool.nearly_full_percent", 90, 1..=100,
-        "a pool makes the cluster degraded once the fullest of its devices is so full";
+        "a pool is nearly full, and the cluster degraded, when its fullest device reaches this level";
     RebuildDelay = "rebuild.delay_ms", 600_000, 0..=604_800_000,
-        "copies on a device that is out of service for this long get a new home";
+        "replicas on a device that has been down for this long are rebuilt on other devices";
     ScrubInterval = "scrub.interval_s", 604_800, 0..=31_536_000,
-        "every chunk of a pool is read on every copy and compared this often; 0: only when an operator asks for it";
+        "interval between scrubs, which read and compare all replicas of a pool; 0: only on request";
     ScrubRate = "scrub.rate_mib_s", 8, 0..=10_000,
-        "how fast each device reads for a scrub of the groups that it leads; 0: as fast as it can";
+        "scrub read rate of each device; 0: no limit";
     LeadReturn = "lead.return_ms", 5_000, 0..=86_400_000,
-        "a device gets leads, and copies of others, once in service for this long, and once more for each loss in the hour";
+        "time in service before a device receives primaries and replicas; added again for each recent failure";
     SdcApproval = "sdc.approval", 0, 0..=1,
-        "0: an SDC that is added may use what is mapped to it (open); 1: once an operator has approved it, too (approved)";
+        "0: a new client may use its mapped volumes at once (open); 1: only after `pflex sdc approve` (approved)";
     PasswordLength = "password.min_length", 8, 6..=128,
         "a new password has at least this many characters; existing ones stay valid";
     RebalanceAuto = "rebalance.auto", 1, 0..=1,
-        "1: copies move by themselves to devices that hold less than their share, new ones above all; 0: only when asked";
+        "1: replicas move automatically to devices below their share, such as new ones; 0: only on request";
     MovesPerDevice = "rebalance.groups_per_device", 4, 1..=1_024,
-        "groups that a device fills, or is filled in, at a time while copies move; new moves wait beyond";
+        "maximum number of concurrent replica moves from or to one device";
 }
 
 /// The settings that differ from their defaults.
@@ -86,19 +86,19 @@ settings! {
 pub struct Settings(BTreeMap<&'static str, u64>);
 
 impl Setting {
-    /// The setting of a key.
+    /// Looks up a setting by its key.
     pub fn of(key: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|setting| setting.key() == key)
     }
 }
 
 impl Settings {
-    /// What holds.
+    /// Returns the effective value.
     pub fn get(&self, setting: Setting) -> u64 {
         self.0.get(setting.key()).copied().unwrap_or_else(|| setting.default())
     }
 
-    /// Sets it; the default is kept as no entry, so that a later default reaches everybody who never chose.
+    /// Sets a value. The default is not stored, so a later release's default applies unless the operator overrode it.
     pub fn set(&mut self, setting: Setting, value: u64) {
         if value == setting.default() {
             self.0.remove(setting.key());
@@ -107,7 +107,7 @@ impl Settings {
         }
     }
 
-    /// What was chosen, by key.
+    /// Returns the overridden settings as key and value.
     pub fn chosen(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.0.iter().map(|(key, value)| (*key, *value))
     }

@@ -366,9 +366,8 @@ impl Device {
     /// The device is in service, or its SDS has not reported it as incomplete.
     pub fn may_be_reset(&self) -> Result<&DeviceRefusal, &'static str> {
         let refused = self.refused.as_ref().filter(|refused| refused.incomplete && !self.alive);
-        refused.ok_or(
-            "its SDS does not say that it is incomplete, so there is nothing to give up; `pflex why device` tells how it is",
-        )
+        refused
+            .ok_or("its server has not reported it as incomplete, so there is nothing to reset; see `pflex why device`")
     }
 
     /// Puts the device into or out of service. A device that is already out of service keeps its `lost_at`.

@@ -219,7 +219,7 @@ impl Row for Cut {
                 (3, Some(tick)) => Purpose::Tick(tick_of(tick)),
                 (20, _) => Purpose::Restore { snapshot: VolumeId(row.snapshot) },
                 (21, _) => Purpose::Shrink { size: ByteCount(row.size_bytes), discard_data: row.discard_data },
-                (other, _) => return Err(bad("purpose of a cut", other)),
+                (other, _) => return Err(bad("snapshot barrier purpose", other)),
             },
             request: CutRequest {
                 by: (row.client != 0).then_some((ClientId(row.client), ClientSequence(row.sequence))),

@@ -52,13 +52,13 @@ pub trait Row: Clone + PartialEq {
 #[derive(Debug, thiserror::Error)]
 pub enum RowError {
     /// The key has the wrong length or number.
-    #[error("key {key:02x?} is not one of this table")]
+    #[error("key {key:02x?} is invalid for this table")]
     Key {
         /// The key.
         key: Vec<u8>,
     },
     /// The value is empty or from a newer version.
-    #[error("row format {found:?}, this binary reads {FORMAT}")]
+    #[error("unsupported row format {found:?}; this binary reads format {FORMAT}")]
     Format {
         /// The first byte, if any.
         found: Option<u8>,
@@ -67,7 +67,7 @@ pub enum RowError {
     #[error("row does not decode")]
     Protobuf(#[from] prost::DecodeError),
     /// A field has an invalid value.
-    #[error("field {field} cannot be {value}")]
+    #[error("field {field} has an invalid value: {value}")]
     Field {
         /// The field's name.
         field: &'static str,

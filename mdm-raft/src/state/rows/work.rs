@@ -78,7 +78,7 @@ impl Row for Job {
             planned: row.planned,
             groups_left: row.groups_left,
             groups_done: row.groups_done,
-            opened: row.opened.map(moment).ok_or_else(|| bad("rebuild", "without a beginning"))?,
+            opened: row.opened.map(moment).ok_or_else(|| bad("rebuild", "without a start time"))?,
             finished: row.finished.map(moment),
             since: LogTime(row.since_log_ms),
             done_before: row.done_before,

@@ -44,7 +44,7 @@ fn the_copy_that_left_is_chosen_while_its_successor_has_answered_nothing() {
     assert_eq!(devices(world.pg(pg)), [DeviceId(1), DeviceId(2)]);
     let id = world.pg(pg).id;
     let why = world.state.why(&format!("pg {id}")).remove(0);
-    assert!(why.causes.iter().any(|cause| cause.what.contains("may still be chosen (S11)")), "{why:?}");
+    assert!(why.causes.iter().any(|cause| cause.what.contains("can still become primary")), "{why:?}");
 
     world.ok(lost(2, 2));
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable);

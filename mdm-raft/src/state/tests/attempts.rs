@@ -84,21 +84,21 @@ fn an_attempt_fails_when_a_gate_was_open_or_an_answer_does_not_come() {
     };
     let mut one = closed(&world);
     one.hear(Heard::Opened(member(2, 1), false));
-    failed(&one, "sds 2 device 2 incarnation 1 had to let writes go");
+    failed(&one, "sds 2 device 2 incarnation 1 had to resume writes");
     one.hear(Heard::Opened(member(2, 1), true));
-    failed(&one, "had to let writes go");
+    failed(&one, "had to resume writes");
 
     let mut late = cutting(&world);
     late.hear(Heard::Prepared(SdsId(1)));
     late.hear(Heard::Late);
-    failed(&late, "2 of 3 servers do not say that they know of it, the first is sds 2");
+    failed(&late, "2 of 3 servers have not acknowledged the snapshot barrier, including server #2");
     let mut late = closed(&world);
     late.hear(Heard::Late);
-    failed(&late, "sds 1 device 1 incarnation 1 does not say that writes go on");
+    failed(&late, "sds 1 device 1 incarnation 1 has not confirmed that writes have resumed");
     let mut late = closed(&world);
     leads().into_iter().for_each(|lead| drop(late.hear(Heard::Opened(lead, true))));
     late.hear(Heard::Late);
-    failed(&late, "does not say that all is on disk");
+    failed(&late, "has not confirmed that earlier writes are durable");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_group_that_nobody_serves_is_named() {
     let mut cut = world.state.cut(CutId(1)).unwrap().clone();
     cut.void = None;
     let Some(Verdict::Failed(why)) = Cutting::begin(&cut, &world.state).verdict() else { panic!("it goes on") };
-    assert!(why.contains("nobody serves placement group 1."), "{why}");
+    assert!(why.contains(" is unavailable (no primary)") && why.contains("placement group 1."), "{why}");
 }
 
 /// Runs the leader's barrier scans and applies the resulting commands.
@@ -148,7 +148,7 @@ fn a_failed_attempt_is_followed_by_others_with_longer_pauses_until_it_is_enough(
                 assert_eq!(retry.attempt as usize, tries.len());
             }
             [Body::AbandonCut(abandon)] => {
-                assert!(abandon.why.contains("3 of 3 servers do not say"), "{}", abandon.why);
+                assert!(abandon.why.contains("3 of 3 servers have not acknowledged"), "{}", abandon.why);
                 assert!((30_000..31_000).contains(&(at - began)), "after {} ms", at - began);
                 break;
             }

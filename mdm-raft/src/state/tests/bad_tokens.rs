@@ -35,7 +35,7 @@ fn a_source_is_told_of_once_a_minute_however_many_servers_refuse_it() {
     let mut world = World::with_sds(2);
     world.ok(create_sdc("c"));
     world.ok(Body::NoteBadTokens(note(1, 1, 3)));
-    let first = (Severity::Warning, "sdc c from 10.0.0.1, refused for their tokens: 3 forged".to_owned());
+    let first = (Severity::Warning, "sdc c from 10.0.0.1, IO tokens were rejected: 3 forged".to_owned());
     assert_eq!(told(&world), [first]);
     for (after, sds) in [(0, 2), (20_000, 1), (39_999, 2)] {
         world.now += after;
@@ -45,7 +45,7 @@ fn a_source_is_told_of_once_a_minute_however_many_servers_refuse_it() {
     assert_eq!(forged(&world), [6], "they are counted all the same");
     world.now += 1;
     world.ok(Body::NoteBadTokens(note(1, 1, 1)));
-    assert_eq!(told(&world)[1].1, "sdc c from 10.0.0.1, refused for their tokens: 4 forged", "and told with the next");
+    assert_eq!(told(&world)[1].1, "sdc c from 10.0.0.1, IO tokens were rejected: 4 forged", "and told with the next");
     assert_eq!(told(&world).len(), 2);
     assert_eq!(world.state.events.values().last().unwrap().who, "sds s1");
     assert_eq!(world.reloaded(), world.state);
@@ -56,7 +56,7 @@ fn who_may_be_honest_is_no_warning() {
     let mut world = World::with_sds(1);
     let late = proto::BadTokens { expired: 2, revoked: 1, unknown_key: 1, ..source(7, [10, 0, 0, 1], 0) };
     world.ok(Body::NoteBadTokens(proto::NoteBadTokens { sds_id: 1, sources: vec![late] }));
-    let words = "sdc #7 from 10.0.0.1, refused for their tokens: 1 of an unknown key, 2 expired, 1 revoked";
+    let words = "sdc #7 from 10.0.0.1, IO tokens were rejected: 1 signed with an unknown key, 2 expired, 1 revoked";
     assert_eq!(told(&world), [(Severity::Info, words.to_owned())]);
     for accused in [
         Flaws { forged: 1, ..Flaws::default() },
@@ -75,8 +75,7 @@ fn several_sources_of_a_report_are_one_event_and_one_source_named_twice_is_one()
     assert_eq!(told(&world).len(), 1);
     let event = world.state.events.values().last().unwrap();
     let parts: Vec<_> = event.parts.iter().map(|part| part.what.as_str()).collect();
-    let said =
-        ["from 10.0.0.1, refused for their tokens: 2 forged", "from 10.0.0.2, refused for their tokens: 1 forged"];
+    let said = ["from 10.0.0.1, IO tokens were rejected: 2 forged", "from 10.0.0.2, IO tokens were rejected: 1 forged"];
     assert_eq!(parts, said);
 }
 

@@ -453,13 +453,13 @@ fn a_catalog_that_cannot_be_right_changes_nothing_and_raises_a_critical_event() 
     change_volumes(&mut before);
     type Plant = fn(&mut pb::ClusterMap);
     let plants: [(Plant, &str); 7] = [
-        (|it| it.cluster_id = vec![9; 16], "not from this cluster"),
-        (|it| it.volumes[0].size_bytes = 1, "cannot be"),
+        (|it| it.cluster_id = vec![9; 16], "not written by this cluster"),
+        (|it| it.volumes[0].size_bytes = 1, "is invalid"),
         (|it| it.volumes[0].id = u64::MAX, "no range"),
         (|it| it.pools[0].copies = 0, "0 copies"),
         (|it| it.sds[0].domain_id = 9, "no domain"),
-        (|it| drop(it.pgs.pop()), "groups placed"),
-        (|it| it.devices[0].uuid = vec![9; 16], "another one"),
+        (|it| drop(it.pgs.pop()), "PGs placed"),
+        (|it| it.devices[0].uuid = vec![9; 16], "different UUID"),
     ];
     for (plant, words) in plants {
         let (mut world, mut wrong) = (restored(&backup.dump()), catalog(&before.state));

@@ -29,7 +29,8 @@ fn a_clock_that_is_off_is_told_of_and_outlives_a_change_of_status_until_it_is_ri
     world.ok(create_sdc("c"));
     world.ok(register_sdc("c", 1));
     world.ok(judge(&[(proto::Kind::Sdc, 1, -12_340), (proto::Kind::Sdc, 9, 5_000)]));
-    let words = "its clock is 12.3 s behind the leader's; IO goes on, and times in its log are not to be compared";
+    let words = "its clock is 12.3 s behind the leader's; IO is not affected, but its log timestamps are off; check \
+                 NTP on its host";
     assert_eq!(told(&world), [(Severity::Warning, format!("sdc c {words}"))], "who is not there is passed over");
     world.ok(judge(&[(proto::Kind::Sdc, 1, -12_340)]));
     assert_eq!(told(&world).len(), 1, "said again, it is no news");
@@ -44,10 +45,7 @@ fn a_clock_that_is_off_is_told_of_and_outlives_a_change_of_status_until_it_is_ri
     assert_eq!(world.state.clocks_off().count(), 2);
     let last = told(&world).pop().unwrap();
     assert_eq!(last.0, Severity::Warning);
-    assert!(
-        last.1.contains("sdc c its clock agrees") && last.1.contains("sds s2 its clock is 70.0 s ahead"),
-        "{last:?}"
-    );
+    assert!(last.1.contains("sdc c its clock agrees") && last.1.contains("sds s2 its clock is 70 s ahead"), "{last:?}");
     let component = crate::state::model::Component { kind: crate::state::model::Kind::Sds, id: 1 };
     assert_eq!(world.state.health_of(component).unwrap().status, Status::Active, "it is well all the same");
 }

@@ -32,9 +32,9 @@ fn copies_do_not_change_without_servers_for_them_or_while_a_lost_one_may_still_c
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     refused(&mut world, set_copies(0), ErrorCode::Invalid, "not 0");
-    refused(&mut world, set_copies(3), ErrorCode::Precondition, "it has 2");
+    refused(&mut world, set_copies(3), ErrorCode::Precondition, "it has them on 2");
     world.say(lost(2, 2));
-    refused(&mut world, set_copies(1), ErrorCode::Precondition, "not served");
+    refused(&mut world, set_copies(1), ErrorCode::Precondition, "not serving IO");
     world.activate_all();
     world.ok(set_copies(1));
     assert!(world.state.all_pgs().all(|pg| pg.is_whole()));

@@ -92,7 +92,7 @@ fn while_a_volume_is_being_cut_nothing_else_happens_to_it() {
         let outcome = world.say(body);
         let error = outcome.error().expect("refused");
         assert!(
-            error.code() == ErrorCode::Precondition && error.what.contains("try again when that is over"),
+            error.code() == ErrorCode::Precondition && error.what.contains("try again when that has finished"),
             "{error}"
         );
     }
@@ -113,7 +113,7 @@ fn another_primary_makes_the_attempt_void_and_a_copy_that_joins_does_not() {
     // SDS 3 was the primary of some placement groups, which now fail over.
     world.ok(lost(3, 3));
     let why = cut(&world, id).void.clone().expect("void");
-    assert!(why.contains("leads placement group"), "{why}");
+    assert!(why.contains("the primary of placement group"), "{why}");
     assert_eq!(world.refused(end(id, 1)), ErrorCode::Precondition);
     world.ok(retry(id, 1));
     let again = cut(&world, id);
@@ -204,7 +204,7 @@ fn a_pool_has_layers_only_where_every_server_keeps_them_apart() {
     world.ok(older(2, 7, 2));
     let outcome = world.say(begin(&[("v", "a")]));
     let error = outcome.error().expect("refused");
-    assert!(error.what.contains("those of sds s2; upgrade them first"), "{error}");
+    assert!(error.what.contains("on server s2; upgrade those servers first"), "{error}");
     world.ok(register_sds(2, 8, 3));
     take(&mut world, &[("v", "a")]);
     assert_eq!(world.refused(older(2, 9, 4)), ErrorCode::Precondition, "it would write the snapshot over");
@@ -236,7 +236,7 @@ fn what_came_of_a_cut_is_in_the_events() {
     world.ok(abandon(id));
     let (kind, severity, what) = event(&world).unwrap();
     assert_eq!((kind.as_str(), severity), ("snapshot.fail", Severity::Warning));
-    assert!(what.contains("v@a was not made: a group is not served") && what.contains("w@a"), "{what}");
+    assert!(what.contains("v@a was not created: a group is not served") && what.contains("w@a"), "{what}");
     take(&mut world, &[("v", "a")]);
     assert_eq!(event(&world).unwrap().0, "snapshot.create");
 }

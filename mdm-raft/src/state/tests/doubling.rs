@@ -80,7 +80,7 @@ fn both_halves_are_what_the_whole_was_one_epoch_later() {
 
     let event = world.state.event(world.said).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("pool.double", "pool p"));
-    let said = "the placement groups of pool p doubled, from 8 to 16; 16 placement groups in a new configuration";
+    let said = "the placement groups of pool p were split from 8 to 16; 16 placement groups reconfigured";
     assert_eq!(event.what, said);
 
     let again = groups(&world);
@@ -132,12 +132,12 @@ fn said_again_it_changes_nothing() {
 fn other_numbers_are_refused_with_what_may_be_given() {
     let mut world = three();
     for (asked, said) in [
-        (0, "0 placement groups: it has 8, which can only double; give 16"),
-        (4, "4 placement groups: it has 8, which can only double; give 16"),
-        (12, "12 placement groups: it has 8, which can only double; give 16"),
-        (32, "32 placement groups: it has 8, which can only double; give 16"),
-        (8_192, "8192 placement groups: it has 8, and 4096 is the most there may be"),
-        (u32::MAX, "4294967295 placement groups: it has 8, and 4096 is the most there may be"),
+        (0, "cannot change to 0 placement groups: it has 8, and the count can only double; use 16"),
+        (4, "cannot change to 4 placement groups: it has 8, and the count can only double; use 16"),
+        (12, "cannot change to 12 placement groups: it has 8, and the count can only double; use 16"),
+        (32, "cannot change to 32 placement groups: it has 8, and the count can only double; use 16"),
+        (8_192, "8192 placement groups exceed the maximum of 4096 (it has 8)"),
+        (u32::MAX, "4294967295 placement groups exceed the maximum of 4096 (it has 8)"),
     ] {
         assert_eq!(words(&mut world, double(asked)), said);
     }
@@ -171,19 +171,19 @@ fn who_does_not_follow_is_named_and_keeps_it_from_happening() {
     world.ok(map("v", "c"));
     world.ok(old(register_sds(2, 12, 2)));
     let said = words(&mut world, double(16));
-    assert!(said.contains("those of sds s2, sdc c; upgrade them first"), "{said}");
+    assert!(said.contains("by server s2, client c; upgrade them first"), "{said}");
     // A server that is down still blocks the split, because the same process may return.
     world.ok(lost(2, 12));
-    assert!(words(&mut world, double(16)).contains("sds s2"));
+    assert!(words(&mut world, double(16)).contains("server s2"));
     world.ok(register_sds(2, 13, 3));
     let said = words(&mut world, double(16));
-    assert!(said.contains("those of sdc c;"), "{said}");
+    assert!(said.contains("by client c;"), "{said}");
     world.ok(register_sdc("c", 3));
     world.ok(double(16));
 
     // After the split, old builds cannot register or map volumes of the pool.
     let said = words(&mut world, old(register_sds(2, 14, 4)));
-    assert!(said.contains("of pool p have doubled, from 8 to 16, and its process does not follow that"), "{said}");
+    assert!(said.contains("does not support split placement groups, and pool p was split from 8 to 16"), "{said}");
     assert_eq!(world.refused(old(register_sdc("c", 4))), ErrorCode::Precondition);
     assert_eq!(world.refused(map("v", "idle")), ErrorCode::Precondition);
     world.ok(unmap("v", "c"));
@@ -207,7 +207,7 @@ fn a_group_that_is_frozen_keeps_it_from_happening_and_one_without_a_primary_does
     let (mut world, pg) = away();
     world.ok(freeze(pg, 2));
     let said = words(&mut world, double(16));
-    assert!(said.contains(&format!("group 1.{pg} of it is frozen")) && said.contains("device 2"), "{said}");
+    assert!(said.contains(&format!("group 1.{pg} is frozen")) && said.contains("device 2"), "{said}");
     world.ok(unfreeze(pg));
     let before = groups(&world);
     assert_eq!(world.pg(pg).config.primary, None);
@@ -367,9 +367,8 @@ fn a_device_may_be_sorted_into_fewer_groups_and_never_into_more() {
     world.ok(sorted(1, 13, 4, 16));
     let said = words(&mut world, sorted(1, 14, 5, 32));
     assert!(
-        said.starts_with(
-            "its chunks are sorted into 32 placement groups, pool p has 16: it comes from after the backup"
-        ) && said.ends_with("remove it, and add it anew and empty"),
+        said.starts_with("its store has 32 placement groups, but pool p has 16: the pool was split after the backup")
+            && said.ends_with("remove the device, and add it again empty"),
         "{said}"
     );
     // The same holds for a new device.
@@ -431,7 +430,8 @@ fn the_report_that_doubles_is_in_the_audit() {
     world.ok(Body::ReportGroups(proto::ReportGroups { last: false, ..said.clone() }));
     assert_eq!(groups(&world).len(), 32);
     let event = world.state.event(world.said).unwrap();
-    let words = "device 1 knows, from after the backup, that the placement groups of pool p doubled, from 8 to 32";
+    let words =
+        "device 1 reported a change made after the backup: the placement groups of pool p were split from 8 to 32";
     assert!(event.kind == "cluster.report" && event.what.starts_with(words), "{event:?}");
     for (pg_count, what) in [(33, "no power of two"), (8_192, "more than there may be")] {
         let bad = proto::ReportGroups { pg_count, ..said.clone() };
@@ -511,7 +511,7 @@ fn a_device_of_after_the_doubling_that_comes_too_late_is_refused() {
     world.ok(end(&["s1"]));
     let late = report(&world, &before.state, 1, 21, 2);
     let said = words(&mut world, late);
-    assert!(said.contains("sorted into 16 placement groups, pool p has 8"), "{said}");
+    assert!(said.contains("has 16 placement groups, but pool p has 8"), "{said}");
     assert_eq!(groups(&world).len(), 8);
 
     // After a new split, a report from before the old one applies to both children.
@@ -552,7 +552,7 @@ fn a_recovery_does_not_end_with_somebody_who_does_not_follow_what_has_doubled() 
     comes_back(&mut world, &before.state, 2);
     comes_back(&mut world, &before.state, 3);
     let said = words(&mut world, end(&[]));
-    assert!(said.contains("those of sds s1; upgrade them first"), "{said}");
+    assert!(said.contains("by server s1; upgrade them first"), "{said}");
     world.ok(register_sds(1, 22, 3));
     world.ok(end(&[]));
 }

@@ -35,7 +35,7 @@ fn an_empty_server_that_another_drain_needs_stays_whatever_had_moved_until_then(
         for body in takes_s3() {
             let why = words(&mut world, body);
             assert!(
-                why.contains("or on devices that are being emptied already") && why.contains("1 would be left"),
+                why.contains("or on devices that are already draining") && why.contains("1 would be left"),
                 "{why}"
             );
         }

@@ -118,5 +118,5 @@ fn a_held_verdict_is_remembered_with_its_leader() {
     world.ok(create_sdc("c"));
     world.ok(create_volume("v", GIB));
     world.ok(map("v", "c"));
-    assert!(newest(&world).what.starts_with("mapped to sdc c"), "{:?}", newest(&world));
+    assert!(newest(&world).what.starts_with("mapped to client c"), "{:?}", newest(&world));
 }

@@ -1,4 +1,4 @@
-//! Conversations about pools that fill up.
+//! Tests of pool fullness warnings.
 
 use pflex_proto::ids::{ByteCount, DeviceId};
 
@@ -24,7 +24,7 @@ fn pool(world: &World) -> &Pool {
     world.state.all_pools().next().unwrap()
 }
 
-/// What the leader logs when it hears this.
+/// Applies what the leader would log for this free space, and returns the pool's fullness level.
 fn judge(world: &mut World, free_percent: [u64; 3]) -> Option<Fullness> {
     let filling = world.state.pool_space(pool(world), &facts(free_percent)).filling;
     let room = proto::PoolRoom {
@@ -66,7 +66,7 @@ fn each_stage_is_told_of_once_and_not_at_its_edge() {
     assert_eq!(judge(&mut world, [30, 30, 9]), Some(Fullness::NearlyFull));
     assert_eq!(judge(&mut world, [30, 0, 9]), Some(Fullness::Full));
     let words = pool(&world).filling.unwrap().words();
-    assert!(words.starts_with("it is full: device 2 has no room"), "{words}");
+    assert!(words.starts_with("it is full: device 2 is out of space"), "{words}");
     assert_eq!(judge(&mut world, [30, 1, 9]), Some(Fullness::Full));
     assert_eq!(judge(&mut world, [30, 40, 40]), None);
     use Severity::{Critical, Info, Warning};

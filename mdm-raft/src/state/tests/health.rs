@@ -63,7 +63,7 @@ fn transitions_of_one_look_are_one_command_and_one_event() {
     assert_eq!(status(&world, Kind::Sds, 3), Status::Down, "only its beats bring a lost server back");
     let event = newest(&world);
     assert_eq!((event.kind.as_str(), event.severity), ("component.status", Severity::Warning));
-    assert_eq!(event.what, "sdc c1 is STALE: late; sdc c2 is STALE: late; sds s1 is STALE: late");
+    assert_eq!(event.what, "sdc c1 is stale: late; sdc c2 is stale: late; sds s1 is stale: late");
     let health = world.state.health_of(Component { kind: Kind::Sdc, id: 1 }).unwrap();
     assert_eq!((health.since, health.revision), (world.state.log_time(), world.state.revision()));
 
@@ -71,7 +71,7 @@ fn transitions_of_one_look_are_one_command_and_one_event() {
     let back = newest(&world);
     assert_eq!(
         (back.object.as_str(), back.what.as_str(), back.severity),
-        ("sdc c1", "is ACTIVE: late", Severity::Info)
+        ("sdc c1", "is active: late", Severity::Info)
     );
     world.ok(set(vec![entry(proto::Kind::Sdc, 1, proto::Status::Active)]));
     assert_eq!(newest(&world), back, "the same again is no news");
@@ -96,10 +96,14 @@ fn a_server_that_flaps_is_taken_back_later_and_later() {
     flapping(&mut world);
     world.ok(lost(1, 1));
     let event = newest(&world);
-    assert!(event.what.contains("lost 4 times within an hour, so it is taken back in 1 s"), "{}", event.what);
+    assert!(
+        event.what.contains("failed 4 times within an hour, so its readmission is delayed by 1 s"),
+        "{}",
+        event.what
+    );
     assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Precondition);
     let why = format!("{:?}", world.state.why("sds s1"));
-    assert!(why.contains("4 in the last hour") && why.contains("kept out until log time"), "{why}");
+    assert!(why.contains("4 in the last hour") && why.contains("readmission is delayed by another"), "{why}");
     world.now += 1_000;
     world.ok(returned(1, 1, 1));
     assert!(world.state.sds_by_name("s1").unwrap().alive);
@@ -112,7 +116,7 @@ fn a_server_that_flaps_is_taken_back_later_and_later() {
     assert!(!sds.alive && sds.registration.as_ref().unwrap().count == 2, "registered, and kept out");
     assert!(world.state.devices_of(sds.id).all(|device| !device.alive && device.incarnation.get() == 2));
     assert_eq!(status(&world, Kind::Sds, 1), Status::Down);
-    assert!(newest(&world).what.contains("taken back in 1 s at the earliest"), "{:?}", newest(&world));
+    assert!(newest(&world).what.contains("readmission is delayed by 1 s"), "{:?}", newest(&world));
     world.now += 1;
     world.ok(returned(1, 11, 2));
     assert_eq!(status(&world, Kind::Sds, 1), Status::Active);
@@ -164,11 +168,11 @@ fn a_device_that_flaps_is_kept_out_and_its_server_stays() {
         world.ok(returned(1, 1, 1));
     }
     world.ok(fail());
-    assert!(newest(&world).what.contains("lost 4 times within an hour"), "{:?}", newest(&world));
+    assert!(newest(&world).what.contains("failed 4 times within an hour"), "{:?}", newest(&world));
     world.ok(returned(1, 1, 1));
     assert!(!world.state.device(1.into()).unwrap().alive, "not yet");
     assert!(world.state.sds_by_name("s1").unwrap().alive);
-    assert!(format!("{:?}", world.state.why("device 1")).contains("kept out until log time"));
+    assert!(format!("{:?}", world.state.why("device 1")).contains("readmission is delayed by another"));
     world.now += 1_000;
     world.ok(returned(1, 1, 1));
     assert!(world.state.device(1.into()).unwrap().alive);

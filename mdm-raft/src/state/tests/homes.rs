@@ -56,9 +56,9 @@ fn a_lost_copy_moves_by_one_epoch_and_joins_where_it_came() {
     let event = world.state.event(world.state.revision()).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str(), event.who.as_str()), ("pg.move", "pool p", "the leader"));
     assert!(
-        event
-            .what
-            .starts_with("1 copy gets a new home: from device 3 of sds s3 to device 4 of sds s4; 1 placement group"),
+        event.what.starts_with(
+            "rebuilding 1 replica elsewhere: from device 3 on server s3 to device 4 on server s4; 1 placement group"
+        ),
         "{}",
         event.what
     );
@@ -87,10 +87,10 @@ fn moves_that_may_not_be_are_refused_by_themselves() {
         "the epoch is",
     );
     refused(&mut world, move_copies(vec![proto::CopyMove { index: 99, ..step(&pg, 3, 4) }]), "no such placement group");
-    refused(&mut world, move_copies(vec![step(&pg, third, 4)]), "has no copy to give up");
+    refused(&mut world, move_copies(vec![step(&pg, third, 4)]), "has no replica of it");
     refused(&mut world, move_copies(vec![step(&pg, other, 4)]), "is in sync");
-    refused(&mut world, move_copies(vec![step(&pg, 3, other)]), "fails together");
-    refused(&mut world, move_copies(vec![step(&pg, 3, 3)]), "out of service");
+    refused(&mut world, move_copies(vec![step(&pg, 3, other)]), "shares a fault domain");
+    refused(&mut world, move_copies(vec![step(&pg, 3, 3)]), "is down");
     refused(&mut world, move_copies(vec![step(&pg, 3, 77)]), "there is no device 77");
 
     // A valid move among invalid ones, all for the same PG.
@@ -115,7 +115,7 @@ fn moves_that_may_not_be_are_refused_by_themselves() {
     world.ok(lost(2, 2));
     let unserved = world.state.all_pgs().find(|pg| pg.config.primary.is_none()).unwrap().clone();
     let from = unserved.replicas[0].get();
-    refused(&mut world, move_copies(vec![step(&unserved, from, 4)]), "nobody serves it");
+    refused(&mut world, move_copies(vec![step(&unserved, from, 4)]), "has no primary");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_copy_never_goes_to_where_a_lost_copy_of_its_group_may_come_back() {
     let from = if pg.config.primary == Some(DeviceId(1)) { 3 } else { panic!("1 is the only one left") };
     let in_q = |moves| Body::MoveCopies(proto::MoveCopies { pool_id: 2, kind: 1, moves, left: 0 });
     let [result] = results(&mut world, in_q(vec![step(&pg, from, 5)])).try_into().unwrap();
-    assert!(result.why.contains("fails together with device 2"), "{result:?}");
+    assert!(result.why.contains("shares a fault domain with device 2"), "{result:?}");
     let [result] = results(&mut world, in_q(vec![step(&pg, 2, 5)])).try_into().unwrap();
     assert!(result.accepted, "{result:?}");
 }
@@ -196,12 +196,12 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     let groups = world.state.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(3))).count();
     assert_eq!(lead(&mut world), 0);
     world.now += 1_500;
-    assert_eq!(waits(&world), ["s3 is DOWN; new homes once rebuild.delay_ms has passed (599 s left)"]);
+    assert_eq!(waits(&world), ["server s3 is down; rebuild on other devices starts in 9m59s (rebuild.delay_ms)"]);
     let why = format!("{:?}", world.state.why_at("pool p", LogTime(world.now)));
-    assert!(why.contains("its rebuild 1 is waiting: s3 is DOWN; new homes once"), "{why}");
+    assert!(why.contains("its rebuild 1 is waiting: server s3 is down; rebuild on other devices starts in"), "{why}");
     let pg = first_on(&world, 3).id;
     let why = format!("{:?}", world.state.why_at(&format!("pg {pg}"), LogTime(world.now)));
-    assert!(why.contains("(599 s left)"), "{why}");
+    assert!(why.contains("starts in 9m59s"), "{why}");
 
     // The device returns just before the delay ends, so it is resynced in place.
     world.now += DELAY_MS - 1_501;
@@ -216,9 +216,9 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     world.now += DELAY_MS - 1;
     assert_eq!(lead(&mut world), 0);
     world.now += 1;
-    assert_eq!(waits(&world), ["s3 is DOWN; new homes are being given"]);
+    assert_eq!(waits(&world), ["server s3 is down; rebuild on other devices is starting"]);
     let why = format!("{:?}", world.state.why_at("device 3", LogTime(world.now)));
-    assert!(why.contains(&format!("of {groups} copies on it: new homes are being given")), "{why}");
+    assert!(why.contains(&format!("for {groups} replicas on it: rebuild on other devices is starting")), "{why}");
     assert_eq!(lead(&mut world), groups);
     assert_eq!((lead(&mut world), waits(&world)), (0, vec![]));
     assert_eq!(world.state.open_rebuild(POOL).unwrap().state, JobState::Running);
@@ -242,7 +242,7 @@ fn the_delay_is_a_setting_and_the_brake_holds_everything() {
     world.now += 1;
     world.ok(Body::HoldEvictions(proto::HoldEvictions { node_id: 1, why: "many are silent".into() }));
     assert_eq!(lead(&mut world), 0);
-    assert!(waits(&world)[0].contains("over half of the servers fell silent"), "{:?}", waits(&world));
+    assert!(waits(&world)[0].contains("over half of the servers stopped sending heartbeats"), "{:?}", waits(&world));
     world.now += 60_000;
     assert!(lead(&mut world) > 0);
 }
@@ -252,7 +252,7 @@ fn without_another_fault_domain_nothing_moves_and_the_rebuild_says_so() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(lost(2, 2));
-    let words = "s2 is DOWN; no other fault domain has a device in service for 8 copies";
+    let words = "server s2 is down; no other fault domain has a device in service for 8 replicas";
     assert_eq!(waits(&world), [words]);
     world.now += DELAY_MS;
     assert_eq!((lead(&mut world), waits(&world)), (0, vec![words.to_owned()]));
@@ -290,17 +290,17 @@ fn copies_without_a_place_are_told_of_once_with_what_would_help() {
     world.now += DELAY_MS;
     let (severity, what) = told(&mut world).unwrap();
     assert_eq!(severity, Severity::Warning);
-    assert!(what.starts_with("a rebuild cannot go on for 8 copies: ") && what.ends_with("or add a server"), "{what}");
+    assert!(what.starts_with("the rebuild of 8 replicas is blocked: ") && what.ends_with("or add a server"), "{what}");
     assert_eq!(told(&mut world), None);
     let why = format!("{:?}", world.state.why("cluster"));
-    assert!(why.contains("no other fault domain has a disk in service"), "{why}");
+    assert!(why.contains("no other fault domain has a device in service"), "{why}");
 
     world.ok(create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
     assert_eq!(lead(&mut world), 8);
     assert_eq!(told(&mut world), None, "they are not filled yet");
     fill_all(&mut world);
-    assert_eq!(told(&mut world), Some((Severity::Info, "it lacks no copies any more".to_owned())));
+    assert_eq!(told(&mut world), Some((Severity::Info, "no replicas are missing any more".to_owned())));
     assert_eq!(told(&mut world), None);
 }
 
@@ -411,7 +411,7 @@ fn plans_with_a_bug_are_found_out() {
     type Bug = fn(&World, &Pg, &mut proto::CopyMove);
     let bugs: [(Bug, &str); 3] = [
         // A move into the fault domain of a remaining replica.
-        (|_, pg, step| step.to_device_id = pg.config.in_sync[0].device.get(), "fails together"),
+        (|_, pg, step| step.to_device_id = pg.config.in_sync[0].device.get(), "shares a fault domain"),
         // A move of an in-sync replica.
         (|_, pg, step| step.from_device_id = pg.config.in_sync[0].device.get(), "is in sync"),
         // A move planned at a stale epoch.

@@ -142,10 +142,10 @@ fn trees_that_cannot_be_are_refused() {
         (|known| known.tree = None, "missing"),
         (|known| known.tree.as_mut().unwrap().live.clear(), "gone.into"),
         (|known| known.volumes.clear(), "0 volumes"),
-        (|known| known.volumes[0].head_layer_id = Some(77), "cannot be"),
-        (|known| known.volumes[0].name = "a/b".into(), "cannot be"),
-        (|known| known.volumes[0].vtree_id = 9, "cannot be"),
-        (|known| known.volumes[0].id = u64::MAX, "never made"),
+        (|known| known.volumes[0].head_layer_id = Some(77), "is invalid:"),
+        (|known| known.volumes[0].name = "a/b".into(), "is invalid:"),
+        (|known| known.volumes[0].vtree_id = 9, "is invalid:"),
+        (|known| known.volumes[0].id = u64::MAX, "never created"),
     ];
     for (plant, words) in plants {
         let mut known = good.clone();

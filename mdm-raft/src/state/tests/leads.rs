@@ -77,8 +77,11 @@ fn leads_come_back_after_a_maintenance_and_a_restart_and_then_stay() {
     assert!((20..=23).contains(&moved) && (20..=23).contains(&led_by(&world, 1)), "{moved}");
     assert!((2..=3).all(|n| (20..=23).contains(&led_by(&world, n))));
     assert_eq!(watch(&mut world, &mut looks, 60), 0);
-    let told =
-        |event: &Event| event.kind == "pg.lead" && event.what.starts_with("leads even out, to device 1 of sds s1");
+    let told = |event: &Event| {
+        event.kind == "pg.lead"
+            && event.what.starts_with("rebalanced ")
+            && event.what.contains(" to device 1 on server s1")
+    };
     assert!(world.state.events_after(Revision(0)).any(told), "no event says it");
 
     // After a restart, the server regains primary roles in batches once its replicas are in sync.
@@ -130,8 +133,8 @@ fn leads_that_may_not_move_are_refused_by_themselves() {
         assert!(!result.accepted && result.why.contains(words), "{words:?}: {result:?}");
         assert!(before.all_pgs().eq(world.state.all_pgs()), "it changed something");
     };
-    refused(&mut world, step(&pg, primary), "leads it already");
-    refused(&mut world, step(&pg, third), "is not in sync");
+    refused(&mut world, step(&pg, primary), "is already its primary");
+    refused(&mut world, step(&pg, third), "is out of sync");
     refused(&mut world, proto::LeadMove { expected_epoch: 77, ..step(&pg, backup) }, "the epoch is");
     refused(&mut world, proto::LeadMove { index: 99, ..step(&pg, backup) }, "no such placement group");
     world.ok(enter(&format!("s{backup}")));
@@ -148,7 +151,7 @@ fn leads_that_may_not_move_are_refused_by_themselves() {
     world.ok(lost(primary as u8, primary as u8));
     world.ok(lost(backup as u8, backup as u8));
     let now = world.pg(0).clone();
-    refused(&mut world, step(&now, backup), "nobody serves it");
+    refused(&mut world, step(&now, backup), "has no primary");
     assert_eq!(world.refused(move_leads(vec![step(&now, backup); MAX_MOVES + 1])), ErrorCode::Limit);
     let nowhere = Body::MoveLeads(proto::MoveLeads { pool_id: 9, moves: vec![], into_reach: false });
     assert_eq!(world.refused(nowhere), ErrorCode::NotFound);

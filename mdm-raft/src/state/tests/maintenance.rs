@@ -56,7 +56,7 @@ fn leads_leave_with_one_epoch_and_copies_stay_in_sync() {
     assert!((3..=5).contains(&led_by(&world, 2)) && (3..=5).contains(&led_by(&world, 3)));
     let event = world.state.event(world.state.revision()).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.maintenance", "sds s1"));
-    assert!(event.what.starts_with("is in maintenance: ") && event.what.contains("with another primary"), "{event:?}");
+    assert!(event.what.starts_with("is in maintenance: ") && event.what.contains("with a new primary"), "{event:?}");
     let [why] = world.state.why("sds s1").try_into().unwrap();
     assert!(why.state == "in maintenance" && why.causes[1].what.starts_with("it is in maintenance: "), "{why:?}");
 
@@ -151,7 +151,7 @@ fn an_absence_that_was_announced_moves_nothing_and_is_no_warning() {
     assert_eq!(job.state, JobState::Waiting);
     world.now += LONG_MS;
     let now = LogTime(world.now);
-    assert_eq!(world.state.rebuild_waits_for(POOL, now), ["s1 is in maintenance"]);
+    assert_eq!(world.state.rebuild_waits_for(POOL, now), ["server s1 is in maintenance"]);
     assert_eq!(moves(&world), 0);
     let places = world.state.places_of(POOL, now);
     let pg = world.state.all_pgs().find(|pg| pg.replicas.contains(&DeviceId(1))).unwrap().clone();
@@ -172,7 +172,7 @@ fn an_absence_that_was_announced_moves_nothing_and_is_no_warning() {
     assert_eq!(world.state.device(DeviceId(1)).unwrap().lost_at, Some(LogTime(world.now)));
     assert_eq!(moves(&world), 0);
     let waits = world.state.rebuild_waits_for(POOL, LogTime(world.now));
-    assert_eq!(waits, ["s1 is DOWN; new homes once rebuild.delay_ms has passed (600 s left)"]);
+    assert_eq!(waits, ["server s1 is down; rebuild on other devices starts in 10m (rebuild.delay_ms)"]);
     world.now += LONG_MS;
     assert_eq!(moves(&world), 1);
     assert!(world.reloaded() == world.state);
@@ -205,11 +205,11 @@ fn no_copy_goes_to_a_server_in_maintenance() {
         other => panic!("{other:?}"),
     };
     let refused = result(&mut world);
-    assert!(refused.why.contains("on an SDS in maintenance"), "{refused:?}");
+    assert!(refused.why.contains("on a server in maintenance"), "{refused:?}");
     world.ok(exit("s4"));
     world.ok(enter("s3"));
     let refused = result(&mut world);
-    assert!(refused.why.contains("sds s3 is in maintenance: its copies keep their places"), "{refused:?}");
+    assert!(refused.why.contains("server s3 is in maintenance, so its replicas do not move"), "{refused:?}");
     world.ok(exit("s3"));
     assert!(result(&mut world).accepted);
 }

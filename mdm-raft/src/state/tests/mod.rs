@@ -1,4 +1,4 @@
-//! Conversations with the state: one file per noun, and random ones over all commands.
+//! Tests of the state machine, grouped by feature, plus random sequences of all commands.
 
 mod activation;
 mod attempts;

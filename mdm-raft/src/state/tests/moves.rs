@@ -76,7 +76,7 @@ fn a_copy_leaves_with_the_epoch_in_which_its_successor_is_in_sync() {
         assert_eq!((world.state.pg_state(&moving), moving.is_whole()), (PgState::Active, true));
         assert_eq!(world.state.open_rebuild(POOL), None, "nothing is missing");
         let event = world.state.event(world.state.revision()).unwrap();
-        let words = "1 copy begins to move for a rebalance: from device 1 of sds s1 to device 4 of sds s4; ";
+        let words = "started moving 1 replica for a rebalance: from device 1 on server s1 to device 4 on server s4; ";
         assert!(event.kind == "pg.move" && event.what.starts_with(words), "{event:?}");
         let leader = if led { 1 } else { other };
         if moving.config.primary != Some(DeviceId(leader)) {
@@ -94,7 +94,10 @@ fn a_copy_leaves_with_the_epoch_in_which_its_successor_is_in_sync() {
         assert_eq!((after.leaving, after.config.in_sync.len(), after.is_whole()), (None, 2, true));
         assert!(led == (after.config.primary != Some(DeviceId(other))) || led_by(&world, 4) == 0);
         let event = world.state.event(world.state.revision()).unwrap();
-        assert!(event.what.contains("took in synced copies on device 4, instead of copies on device 1"), "{event:?}");
+        assert!(
+            event.what.contains("finished resyncing replicas on device 4, replacing replicas on device 1"),
+            "{event:?}"
+        );
         let job = world.state.jobs_of(POOL).next_back().unwrap();
         assert_eq!((job.kind, job.state, job.groups_done), (JobKind::Rebalance, JobState::Done, 1));
         assert!(world.reloaded() == world.state);
@@ -242,31 +245,31 @@ fn moves_that_may_not_be_are_refused_by_themselves() {
         move_live(balance, vec![proto::CopyMove { index: 99, ..step(&pg, 1, 4) }]),
         "no such placement group",
     );
-    refused(&mut world, move_live(balance, vec![step(&pg, third, 4)]), "has no copy to give up");
-    refused(&mut world, move_live(balance, vec![step(&pg, 1, 1)]), "where that copy is");
-    refused(&mut world, move_live(balance, vec![step(&pg, 1, other)]), "fails together");
+    refused(&mut world, move_live(balance, vec![step(&pg, third, 4)]), "has no replica of it");
+    refused(&mut world, move_live(balance, vec![step(&pg, 1, 1)]), "already holds that replica");
+    refused(&mut world, move_live(balance, vec![step(&pg, 1, other)]), "shares a fault domain");
     refused(&mut world, move_live(balance, vec![step(&pg, 1, 77)]), "there is no device 77");
-    refused(&mut world, move_live(proto::MoveKind::Drain, vec![step(&pg, 1, 4)]), "is not being drained");
+    refused(&mut world, move_live(proto::MoveKind::Drain, vec![step(&pg, 1, 4)]), "is not draining");
     refused(&mut world, move_live(proto::MoveKind::Lost, vec![step(&pg, 1, 4)]), "is in sync");
     world.ok(enter("s4"));
     refused(&mut world, move_live(balance, vec![step(&pg, 1, 4)]), "in maintenance");
     world.ok(exit("s4"));
     world.ok(drain("s4"));
-    refused(&mut world, move_live(balance, vec![step(&pg, 1, 4)]), "device 4 is being drained");
+    refused(&mut world, move_live(balance, vec![step(&pg, 1, 4)]), "device 4 is draining");
     world.ok(cancel("s4"));
     world.ok(drain("s1"));
-    refused(&mut world, move_live(balance, vec![step(&pg, 1, 4)]), "device 1 is being drained");
+    refused(&mut world, move_live(balance, vec![step(&pg, 1, 4)]), "device 1 is draining");
     world.ok(cancel("s1"));
     // A PG moves one replica at a time, and none while it is degraded.
     let two =
         vec![step(&pg, 1, 4), proto::CopyMove { expected_epoch: pg.config.epoch.get() + 1, ..step(&pg, other, third) }];
     let answers = results(&mut world, move_live(balance, two));
-    assert!(answers[0].accepted && answers[1].why.contains("another copy of it is moving"), "{answers:?}");
+    assert!(answers[0].accepted && answers[1].why.contains("another of its replicas is moving"), "{answers:?}");
     world.ok(lost(third as u8, third as u8));
     let lacking = world.state.all_pgs().find(|pg| !pg.is_whole()).unwrap().clone();
     let here = lacking.config.in_sync[0].device.get();
-    refused(&mut world, move_live(balance, vec![step(&lacking, here, 4)]), "which is filled first");
-    refused(&mut world, move_live(balance, vec![step(&lacking, third, 4)]), "not in sync or not in service");
+    refused(&mut world, move_live(balance, vec![step(&lacking, here, 4)]), "which is rebuilt first");
+    refused(&mut world, move_live(balance, vec![step(&lacking, third, 4)]), "out of sync or down");
 }
 
 #[test]
@@ -280,9 +283,9 @@ fn a_server_is_drained_removed_and_nothing_ever_lacked_a_copy() {
     world.ok(drain("s1"));
     let job = world.state.open_job(POOL, JobKind::Drain).unwrap().clone();
     assert_eq!((job.groups_left as usize, job.state), (held, JobState::Waiting));
-    assert!(job.why.starts_with("sds s1: is drained"), "{job:?}");
+    assert!(job.why.starts_with("sds s1: is draining"), "{job:?}");
     let [why] = world.state.why("sds s1").try_into().unwrap();
-    let said = format!("device 1 is being drained: it gets no copies, and {held} of its copies are still to move");
+    let said = format!("device 1 is draining: {held} replicas are still to move");
     assert!(why.state == "being drained" && why.causes.iter().any(|cause| cause.what == said), "{why:?}");
     world.now += 1_000;
     world.ok(set(Setting::MovesPerDevice, 1));
@@ -309,12 +312,15 @@ fn a_drain_is_refused_when_the_others_cannot_take_it() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     let why = words(&mut world, drain("s1"));
-    assert!(why.starts_with("placement groups 1.0, 1.1, ") && why.contains("1 would be left; add one first"), "{why}");
+    assert!(
+        why.contains("1 would be left (placement groups 1.0, 1.1, ") && why.ends_with("; add a server first"),
+        "{why}"
+    );
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let used = vec![proto::PoolUse { pool_id: POOL.get(), bytes: 21 * GIB }];
     let why = words(&mut world, Body::Drain(proto::Drain { sds: "s1".into(), used, ..Default::default() }));
-    assert!(why.contains("21474836480 bytes, and its copies hold 22548578304"), "{why}");
+    assert!(why.contains("stores 21 GiB in all replicas, and its other devices have only 20 GiB"), "{why}");
     world.ok(create_volume("w", 60 * GIB));
     let why = words(&mut world, drain_device(2));
     assert!(why.contains("over-commit limit"), "{why}");
@@ -378,7 +384,7 @@ fn a_rebalance_that_is_asked_for_is_a_job_and_ends() {
     assert_eq!(settle(&mut world, &mut looks), 0);
     world.ok(rebalance("p", 4, false));
     let job = world.state.open_job(POOL, JobKind::Rebalance).unwrap().clone();
-    assert_eq!((job.groups_left, job.state, job.why.as_str()), (4, JobState::Waiting, "asked for by an operator"));
+    assert_eq!((job.groups_left, job.state, job.why.as_str()), (4, JobState::Waiting, "requested by an operator"));
     let event = world.state.event(world.state.revision()).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("pool.rebalance", "pool p"));
     world.ok(rebalance("p", 4, false));
@@ -413,7 +419,7 @@ fn a_rebalance_that_an_operator_ended_does_not_begin_again_by_itself() {
     assert_eq!(settle(&mut world, &mut looks), 0, "the operator said no");
     assert!(world.reloaded() == world.state);
     let why = world.state.why("pool p").remove(0);
-    assert!(why.causes.iter().any(|cause| cause.what.starts_with("an operator ended its rebalance")), "{why:?}");
+    assert!(why.causes.iter().any(|cause| cause.what.contains("an operator cancelled a rebalance")), "{why:?}");
     // Moves that the planner had in flight do not restart it either.
     let late = move_live(proto::MoveKind::Balance, vec![step(&first_on(&world, 1), 1, 4)]);
     assert_eq!(world.refused(late), ErrorCode::Precondition);

@@ -41,7 +41,7 @@ fn a_primary_with_older_files_gives_its_group_to_the_others_and_an_operator_hear
     assert_eq!(world.state.joiners(group).map(|device| device.id).collect::<Vec<_>>(), [DeviceId(1)]);
     let event = world.state.events_after(Revision(0)).last().unwrap();
     assert_eq!((event.kind.as_str(), event.severity), ("device.older", Severity::Critical));
-    assert!(event.what.contains("device 1 of sds s1"), "{}", event.what);
+    assert!(event.what.contains("device 1 on server s1"), "{}", event.what);
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn the_only_copy_that_counts_stays() {
     world.activate_all();
     let proposal = older(world.pg(pg), 1);
     let refused = world.propose(1, 1, proposal);
-    assert!(!refused.accepted && refused.why.contains("only copy"), "{}", refused.why);
+    assert!(!refused.accepted && refused.why.contains("only in-sync replica"), "{}", refused.why);
 }
 
 #[test]

@@ -223,7 +223,7 @@ fn who_leaves_a_copy_out_says_whom_it_does_not_hear() {
     assert_eq!(said(&world), before, "nothing happened");
     assert!(world.propose(1, 1, silent).accepted);
     let what = said(&world);
-    assert!(what.starts_with("as a primary dropped copies on device 2: s1 does not hear s2;"), "{what}");
+    assert!(what.starts_with("as primary, marked replicas on device 2 out of sync: s1 cannot reach s2;"), "{what}");
     let why = format!("{:?}", world.state.why(&format!("pg 1.{pg}")));
-    assert!(why.contains("s1 does not hear s2"), "{why}");
+    assert!(why.contains("s1 cannot reach s2"), "{why}");
 }

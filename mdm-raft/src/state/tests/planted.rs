@@ -84,27 +84,27 @@ fn check_finds_bad_sources_of_refused_tokens() {
         last: LogTime(1),
         by: SdsId(1),
     };
-    found(|s| s.bad_tokens.put(row(1, None)), "nobody was told");
+    found(|s| s.bad_tokens.put(row(1, None)), "were never reported");
     let many = 0..=u32::try_from(MAX_BAD_SOURCES).unwrap() + 1;
     found(|s| many.for_each(|sdc| s.bad_tokens.put(row(sdc, Some(LogTime(1))))), "sources of refused tokens are kept");
 }
 
 #[test]
 fn check_finds_bad_groups() {
-    found(|s| s.pgs.update(PG, |pg| pg.replicas[1] = pg.replicas[0]), "two copies");
-    found(|s| s.pgs.update(PG, |pg| pg.config.in_sync.clear()), "no in-sync copy");
-    found(|s| s.pgs.update(PG, |pg| pg.config.primary = None), "although an in-sync copy is alive");
-    found(|s| s.pgs.update(PG, |pg| pg.config.primary = Some(DeviceId(77))), "not an in-sync copy");
-    found(|s| s.pgs.update(PG, |pg| pg.forgot = [DeviceId(77)].into()), "has forgotten");
-    found(|s| s.pgs.update(PG, |pg| pg.forgot = [pg.config.in_sync[0].device].into()), "waits for memory");
-    found(|s| s.pgs.update(PG, |pg| pg.config.in_sync[0].incarnation.0 = 9), "has not had");
+    found(|s| s.pgs.update(PG, |pg| pg.replicas[1] = pg.replicas[0]), "two replicas");
+    found(|s| s.pgs.update(PG, |pg| pg.config.in_sync.clear()), "no in-sync replica");
+    found(|s| s.pgs.update(PG, |pg| pg.config.primary = None), "although an in-sync replica is alive");
+    found(|s| s.pgs.update(PG, |pg| pg.config.primary = Some(DeviceId(77))), "not a live in-sync replica");
+    found(|s| s.pgs.update(PG, |pg| pg.forgot = [DeviceId(77)].into()), "marked as having lost unflushed writes");
+    found(|s| s.pgs.update(PG, |pg| pg.forgot = [pg.config.in_sync[0].device].into()), "waits for unflushed writes");
+    found(|s| s.pgs.update(PG, |pg| pg.config.in_sync[0].incarnation.0 = 9), "never had");
     found(|s| s.pgs.update(PG, |pg| pg.config.in_sync.push(member(77, 1))), "no replica");
-    found(|s| drop(s.pgs.remove(PG)), "of 8 groups placed");
-    found(|s| s.pools.update(POOL, |pool| pool.pg_count = 16), "8 of 16 groups placed");
-    found(|s| s.pools.update(POOL, |pool| pool.first_pg_count = 16), "was made with 16 groups and has 8");
-    found(|s| s.pools.update(POOL, |pool| pool.first_pg_count = 3), "was made with 3 groups");
-    found(|s| drop(s.devices.remove(DeviceId(1))), "not there");
-    found(|s| s.devices.update(DeviceId(1), |d| d.alive = false), "not an in-sync copy that is alive");
+    found(|s| drop(s.pgs.remove(PG)), "of 8 PGs placed");
+    found(|s| s.pools.update(POOL, |pool| pool.pg_count = 16), "8 of 16 PGs placed");
+    found(|s| s.pools.update(POOL, |pool| pool.first_pg_count = 16), "was created with 16 PGs and has 8");
+    found(|s| s.pools.update(POOL, |pool| pool.first_pg_count = 3), "was created with 3 PGs");
+    found(|s| drop(s.devices.remove(DeviceId(1))), "does not exist");
+    found(|s| s.devices.update(DeviceId(1), |d| d.alive = false), "not a live in-sync replica");
     found(|s| s.devices.update(DeviceId(1), |d| d.lost_at = Some(LogTime(7))), "alive and lost");
     // Moves without a target, onto another replica and from a non-replica; then one replica too many.
     found(|s| s.pgs.update(PG, |pg| pg.leaving = Some(pg.replicas[0])), "replicas");
@@ -115,7 +115,7 @@ fn check_finds_bad_groups() {
                 pg.leaving = Some(pg.replicas[0]);
             });
         },
-        "where another one is",
+        "to a device that has one",
     );
     found(
         |s| {
@@ -124,10 +124,10 @@ fn check_finds_bad_groups() {
                 pg.leaving = Some(DeviceId(77));
             });
         },
-        "where none is",
+        "which has none",
     );
     found(|s| s.pgs.update(PG, |pg| pg.replicas.push(DeviceId(3))), "replicas");
-    found(|s| s.sums.moving.entry(POOL).or_default().extend([(DeviceId(1), 1)]), "no rebalance");
+    found(|s| s.sums.moving.entry(POOL).or_default().extend([(DeviceId(1), 1)]), "not an open rebalance");
     // A move that ignores the in-sync set.
     found(
         |s| {
@@ -145,7 +145,7 @@ fn check_finds_bad_groups() {
                 s.sds.update(id.into(), |sds| sds.fault_set = Some(1.into()));
             }
         },
-        "strange fault set",
+        "invalid fault set",
     );
 }
 
@@ -172,25 +172,25 @@ fn check_finds_bad_names_volumes_sessions_and_tokens() {
 /// Rebuild jobs are derived from the placement groups (PGs), so any difference must be found.
 #[test]
 fn check_finds_bad_rebuilds() {
-    found(|s| s.sums.missing.clear(), "differ from the groups");
-    found(|s| s.jobs.update(REBUILD, |job| job.groups_left += 1), "says");
-    found(|s| s.jobs.update(REBUILD, |job| job.state = JobState::Running), "says");
+    found(|s| s.sums.missing.clear(), "differ from the PGs");
+    found(|s| s.jobs.update(REBUILD, |job| job.groups_left += 1), "instead of");
+    found(|s| s.jobs.update(REBUILD, |job| job.state = JobState::Running), "instead of");
     found(|s| s.jobs.update(REBUILD, |job| job.state = JobState::Done), "half finished");
     found(|s| drop(s.jobs.remove(REBUILD)), "has no rebuild");
-    found(|s| s.jobs.update(REBUILD, |job| job.done_before = 9), "done less than before");
+    found(|s| s.jobs.update(REBUILD, |job| job.done_before = 9), "progress decreased");
     found(
         |s| {
             let newer = Job { id: JobId(3), ..s.jobs.get(REBUILD).unwrap().clone() };
             s.jobs.put(newer);
         },
-        "a newer one",
+        "a newer job",
     );
     found(
         |s| {
             let job = s.jobs.remove(REBUILD).unwrap();
             s.jobs.put(Job { id: JobId(3), ..job });
         },
-        "never given out",
+        "never allocated",
     );
     found(
         |s| {
@@ -216,7 +216,7 @@ fn check_finds_bad_rebuilds() {
                 });
             });
         },
-        "is whole",
+        "is fully redundant",
     );
 }
 
@@ -225,19 +225,19 @@ fn check_finds_what_writes_over_a_snapshot_and_trees_that_are_not_kept() {
     const V: VolumeId = VolumeId(1);
     const W: VolumeId = VolumeId(2);
     let settled = |s: &mut State| s.settle_trees(Revision(1));
-    found(|s| s.volumes.update(V, |v| v.head = LayerId(0)), "on which others stand");
+    found(|s| s.volumes.update(V, |v| v.head = LayerId(0)), "which has child layers");
     found(
         |s| {
             let twin = Volume { id: VolumeId(9), name: "x".into(), ..s.volumes.get(V).unwrap().clone() };
             s.volumes.put(twin);
         },
-        "which another one has",
+        "which another volume uses",
     );
     found(|s| s.volumes.update(V, |v| v.head = LayerId(77)), "is not alive");
-    found(|s| s.volumes.update(V, |v| v.policy = Some(PolicyId(9))), "a policy that is gone");
+    found(|s| s.volumes.update(V, |v| v.policy = Some(PolicyId(9))), "a deleted schedule");
     found(|s| drop(s.trees.remove(VtreeId(1))), "has layers and no tree");
     found(|s| s.trees.update(VtreeId(1), |tree| tree.pool = PoolId(7)), "another pool than its tree");
-    found(|s| s.trees.update(VtreeId(1), |tree| tree.layers.runs = 0), "cannot be");
+    found(|s| s.trees.update(VtreeId(1), |tree| tree.layers.runs = 0), "is invalid");
     found(
         |s| {
             let orphan = VolumeTree { id: VtreeId(99), ..s.trees.get(VtreeId(1)).unwrap().clone() };
@@ -245,34 +245,34 @@ fn check_finds_what_writes_over_a_snapshot_and_trees_that_are_not_kept() {
         },
         "has no volume",
     );
-    found(|s| drop(s.volumes.remove(SNAPSHOT)), "layers that nobody has");
+    found(|s| drop(s.volumes.remove(SNAPSHOT)), "unreferenced layers");
     found(
         |s| s.sds.update(SdsId(1), |sds| sds.registration.as_mut().unwrap().follows_layers = false),
         "would write over tree",
     );
-    found(|s| s.volumes.update(W, |w| w.cut = None), "layers that nobody has");
+    found(|s| s.volumes.update(W, |w| w.cut = None), "unreferenced layers");
     found(
         |s| {
             s.volumes.update(W, |w| w.cut = None);
             settled(s);
         },
-        "does not know that it is in cut",
+        "is not marked as part of barrier",
     );
     found(
         |s| {
             s.cuts.remove(OPEN);
             settled(s);
         },
-        "in a cut that is over",
+        "in a barrier that has ended",
     );
     found(
         |s| {
             s.cuts.update(OPEN, |cut| cut.volumes[0].from = LayerId(1));
             settled(s);
         },
-        "does not stand on what",
+        "is not on the layer that barrier",
     );
-    found(|s| s.cuts.update(OPEN, |cut| cut.volumes[0].name = "v".into()), "which is there");
+    found(|s| s.cuts.update(OPEN, |cut| cut.volumes[0].name = "v".into()), "which exists");
 }
 
 /// Covers L4, L5 and L12, and that the data visible to a volume never changes.
@@ -295,16 +295,16 @@ fn check_step_finds_cuts_that_go_on_and_trees_that_forget() {
     };
     type Plant<'a> = &'a dyn Fn(&mut State);
     let steps: [(Plant<'_>, &str); 7] = [
-        (&another_primary, "a cut goes on though pg"),
-        (&made_of_nothing, "was void and has made something"),
+        (&another_primary, "a barrier attempt continues although pg"),
+        (&made_of_nothing, "was void and created a volume"),
         (
             &|s| s.trees.update(TREE, |tree| tree.layers.live.retain(|node| node.layer != LayerId(0))),
             "has forgotten layer 0",
         ),
-        (&|s| s.trees.update(TREE, |tree| tree.layers.live[1].below = None), "otherwise than before"),
+        (&|s| s.trees.update(TREE, |tree| tree.layers.live[1].below = None), "changed its view of layer"),
         (&|s| s.volumes.update(VolumeId(1), |v| v.head = LayerId(0)), "went back to layer 0"),
-        (&|s| s.volumes.update(SNAPSHOT, |snapshot| snapshot.head = LayerId(1)), "is not what it was"),
-        (&|s| s.volumes.update(VolumeId(1), |v| v.frozen = true), "is not what it was"),
+        (&|s| s.volumes.update(SNAPSHOT, |snapshot| snapshot.head = LayerId(1)), "has changed"),
+        (&|s| s.volumes.update(VolumeId(1), |v| v.frozen = true), "has changed"),
     ];
     for (plant, words) in steps {
         let mut state = good();
@@ -350,22 +350,22 @@ fn check_step_finds_what_does_not_grow() {
     let steps: [(Plant, &str); 17] = [
         (|s| s.pgs.update(PG, |pg| pg.config.primary = None), "epoch"),
         (|s| s.pgs.update(PG, |pg| pg.config.epoch = Epoch(0)), "epoch"),
-        (all_restart, "served without its memory"),
-        (|s| s.devices.update(DeviceId(1), |d| d.incarnation.0 = 0), "older life"),
-        (|s| s.devices.update(DeviceId(1), |d| d.alive = false), "nobody knows since when"),
-        (|s| s.devices.update(DeviceId(3), |d| d.lost_at = Some(LogTime(5))), "since another time"),
+        (all_restart, "lost its unflushed writes and kept"),
+        (|s| s.devices.update(DeviceId(1), |d| d.incarnation.0 = 0), "older incarnation"),
+        (|s| s.devices.update(DeviceId(1), |d| d.alive = false), "went down without a timestamp"),
+        (|s| s.devices.update(DeviceId(3), |d| d.lost_at = Some(LogTime(5))), "changed the time at which it went down"),
         // The third SDS is down, so the first has the only replica of some PGs.
-        (|s| s.sds.update(1.into(), |sds| sds.maintenance = Some(Moment::default())), "has the only copy"),
-        (enter_and_lead, "leads pg"),
-        (give_up_in_sync, "gave up the place of a copy that was in sync"),
+        (|s| s.sds.update(1.into(), |sds| sds.maintenance = Some(Moment::default())), "with the only replica"),
+        (enter_and_lead, "as the primary of pg"),
+        (give_up_in_sync, "reassigned an in-sync replica"),
         // Incomplete PG splits.
-        (|s| s.pools.update(POOL, |pool| pool.first_pg_count = 4), "made with another number"),
-        (|s| s.pools.update(POOL, |pool| pool.pg_count = 4), "from 8 groups to 4"),
-        (|s| s.pools.update(POOL, |pool| pool.pg_count = 16), "groups of an epoch of before"),
-        (|s| double_but(s, |pg| pg.config.epoch.0 += 1), "differs from pg 1.0"),
-        (|s| double_but(s, |pg| pg.config.primary = None), "differs from pg 1.0"),
+        (|s| s.pools.update(POOL, |pool| pool.first_pg_count = 4), "changed its initial PG count"),
+        (|s| s.pools.update(POOL, |pool| pool.pg_count = 4), "from 8 PGs to 4"),
+        (|s| s.pools.update(POOL, |pool| pool.pg_count = 16), "PGs in an old epoch"),
+        (|s| double_but(s, |pg| pg.config.epoch.0 += 1), "differs from its parent pg 1.0"),
+        (|s| double_but(s, |pg| pg.config.primary = None), "differs from its parent pg 1.0"),
         (|s| s.volumes.update(VolumeId(1), |v| v.epoch = VolumeEpoch(0)), "older epoch"),
-        (|s| s.jobs.update(REBUILD, |job| job.groups_done = 0), "undone"),
+        (|s| s.jobs.update(REBUILD, |job| job.groups_done = 0), "rebuild 2 decreased"),
         (|s| s.jobs.update(DONE, |job| job.groups_done = 9), "after it was done"),
     ];
     for (plant, words) in steps {

@@ -1,4 +1,4 @@
-//! Conversations about schedules of snapshots: each tick happens once, and what is too many goes afterwards.
+//! Tests of snapshot schedule commands: each tick runs once, and snapshots beyond the retention are then deleted.
 
 use pflex_proto::ids::LogTime;
 
@@ -38,7 +38,7 @@ pub(super) fn due(state: &State, now: LogTime) -> Vec<Body> {
     state.all_policies().filter_map(tick).collect()
 }
 
-/// `v` and `w` follow policy `p`, each minute.
+/// Returns volumes `v` and `w` on schedule `p`, which runs every minute.
 fn followed(keep: &[u32]) -> World {
     let mut world = World::with_sds(2);
     world.ok(set_policy("p", 1, keep));
@@ -49,7 +49,7 @@ fn followed(keep: &[u32]) -> World {
     world
 }
 
-/// What the leader says in this minute; the cut, if one begins.
+/// Applies the ticks that are due in this minute. Returns the id of the snapshot barrier, if one begins.
 fn tick(world: &mut World, minute: u64) -> Option<u64> {
     world.now = minute * MINUTE + 7;
     let mut due = due(&world.state, LogTime(world.now));
@@ -80,7 +80,7 @@ fn of_each_level_the_newest_stay() {
         assert_eq!(minutes(&world, volume), [8, 9, 10, 11, 12]);
     }
     assert!(world.state.volume_by_name("v@p.12").is_some_and(|snapshot| snapshot.frozen));
-    // What somebody uses stays for now.
+    // A mapped snapshot is not deleted yet.
     world.ok(create_sdc("c"));
     let Body::MapVolume(named) = map("v@p.8", "c") else { unreachable!() };
     world.ok(Body::MapVolume(proto::MapVolume { access: proto::Access::ReadOnly.into(), ..named }));
@@ -105,18 +105,14 @@ fn a_tick_happens_once_and_after_an_outage_the_newest_alone() {
     assert_eq!(tick(&mut world, 1), None);
     assert_eq!(world.refused(run(1)), ErrorCode::Stale, "from a leader that was deposed");
     assert_eq!(world.refused(run(2)), ErrorCode::Invalid, "it is not due");
-    // Its cut is still open when the next one is due: nobody waits for it.
+    // The previous barrier is still open when the next tick is due, and the tick does not wait for it.
     assert_eq!(tick(&mut world, 2), None);
     let event = world.state.event(world.said).unwrap();
-    assert!(event.severity == Severity::Warning && event.what.contains("none of v, w"), "{}", event.what);
+    assert!(event.severity == Severity::Warning && event.what.contains("skipped v, w"), "{}", event.what);
     world.ok(abandon(first));
     let late = tick(&mut world, 9).unwrap();
     let event = world.state.event(world.said).unwrap();
-    assert!(
-        event.severity == Severity::Warning && event.what.contains("6 ticks before it did not run"),
-        "{}",
-        event.what
-    );
+    assert!(event.severity == Severity::Warning && event.what.contains("missed 6 earlier runs"), "{}", event.what);
     world.ok(end(late, 1));
     assert_eq!(minutes(&world, "v"), [9]);
 }
@@ -127,7 +123,7 @@ fn a_volume_that_cannot_be_taken_now_keeps_no_other_waiting() {
     world.ok(begin(&[("w", "by-hand")]));
     let cut = tick(&mut world, 1).unwrap();
     let event = world.state.event(world.said).unwrap();
-    assert!(event.what.contains("of 1 volume are being taken; none of w"), "{}", event.what);
+    assert!(event.what.contains("of 1 volume are being taken; skipped w"), "{}", event.what);
     world.ok(end(cut, 1));
     assert_eq!((minutes(&world, "v"), minutes(&world, "w")), (vec![1], vec![]));
 }

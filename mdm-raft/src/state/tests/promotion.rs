@@ -62,7 +62,7 @@ fn a_stale_copy_is_promoted_only_through_a_freeze_and_the_loss_is_named() {
     assert!(world.pg(pg).forced);
     let event = world.state.event(world.state.revision()).unwrap().clone();
     assert_eq!((event.severity, event.kind.as_str()), (Severity::Critical, "pg.promote"));
-    assert!(event.what.contains("whatever only device 1 of sds s1 had is lost"), "{}", event.what);
+    assert!(event.what.contains("writes that only device 1 on server s1 had are lost"), "{}", event.what);
     let Answer::TokensIssued(issued) = world.ok(tokens()) else { panic!() };
     assert_eq!(issued.token_ids.len(), 1, "the pool is in use again");
 

@@ -42,7 +42,7 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
         world.ok(protect("s1"));
         assert!(is_preparing(&world, 1) && all_drain(&world, 1) && !world.state.is_in_maintenance(SdsId(1)));
         let event = world.state.event(world.state.revision()).unwrap();
-        assert!(event.what.starts_with("is prepared for maintenance: "), "{event:?}");
+        assert!(event.what.starts_with("is draining for protected maintenance: "), "{event:?}");
         let [why] = world.state.why("sds s1").try_into().unwrap();
         assert!(why.state == "being prepared for maintenance" && why.causes[1].what.contains("exit"), "{why:?}");
         let held = on(&world, 1);
@@ -61,7 +61,7 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
         let entered = world
             .state
             .events_after(Revision(0))
-            .filter(|event| event.what.contains("has all of its copies elsewhere"));
+            .filter(|event| event.what.contains("all its replicas have moved to other servers"));
         assert_eq!(entered.count(), 1, "it is entered once");
         assert!(world.reloaded() == world.state);
 
@@ -78,7 +78,7 @@ fn all_copies_are_elsewhere_before_it_is_entered_and_come_back_afterwards() {
         let job = world.state.jobs_of(POOL).next_back().unwrap();
         assert_eq!(
             (job.kind, job.state, job.why.as_str()),
-            (JobKind::Rebalance, JobState::Done, "a protected maintenance is over")
+            (JobKind::Rebalance, JobState::Done, "refill after a protected maintenance")
         );
     }
 }
@@ -106,12 +106,12 @@ fn what_left_comes_back_when_its_server_does_whatever_rebalance_auto_is() {
         settle(&mut world, &mut looks);
         assert!(world.state.all_jobs().all(|job| job.is_finished()), "nothing waits for it");
         let [why] = world.state.why("device 1").try_into().unwrap();
-        assert!(why.causes.iter().any(|cause| cause.what.contains("comes back once it is in service")), "{why:?}");
+        assert!(why.causes.iter().any(|cause| cause.what.contains("refilled once it is in service")), "{why:?}");
         assert!(world.reloaded() == world.state);
 
         world.ok(register_sds(1, 11, 2));
         let job = world.state.open_job(POOL, JobKind::Rebalance).unwrap();
-        assert_eq!(job.why, "a protected maintenance is over");
+        assert_eq!(job.why, "refill after a protected maintenance");
         settle(&mut world, &mut looks);
         assert_eq!((on(&world, 1), world.state.device(DeviceId(1)).unwrap().owed), (held, false));
         assert!(world.state.all_jobs().all(|job| job.is_finished()) && world.reloaded() == world.state);
@@ -148,7 +148,7 @@ fn it_is_refused_when_the_others_cannot_take_the_copies() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     let why = words(&mut world, protect("s1"));
-    assert!(why.contains("1 would be left; add one first"), "{why}");
+    assert!(why.contains("1 would be left") && why.ends_with("; add a server first"), "{why}");
     assert!(none_drains(&world, 1) && !is_preparing(&world, 1), "a refusal changes nothing");
     world.ok(enter("s1"));
     world.ok(exit("s1"));
@@ -157,12 +157,12 @@ fn it_is_refused_when_the_others_cannot_take_the_copies() {
     world.ok(create_volume("v", GIB));
     let used = vec![proto::PoolUse { pool_id: POOL.get(), bytes: 21 * GIB }];
     let full = proto::EnterMaintenance { name: "s1".into(), protected: true, used, prepared: false };
-    assert!(words(&mut world, Body::EnterMaintenance(full)).contains("its copies hold 22548578304"));
+    assert!(words(&mut world, Body::EnterMaintenance(full)).contains("stores 21 GiB"));
     // A server in maintenance is no target for the replicas.
     world.ok(enter("s3"));
     assert!(words(&mut world, protect("s1")).contains("1 would be left"));
     // A server in ordinary maintenance keeps its replicas, so it cannot switch to protected maintenance.
-    assert!(words(&mut world, protect("s3")).contains("keep their places there; exit that first"));
+    assert!(words(&mut world, protect("s3")).contains("replicas; run `pflex sds maintenance exit` first"));
     assert_eq!(world.refused(protect("s9")), ErrorCode::NotFound);
 }
 
@@ -214,7 +214,7 @@ fn a_drain_for_good_and_a_protected_maintenance_are_apart() {
     let mut looks = Looks::default();
     settle(&mut world, &mut looks);
     world.ok(protect("s1"));
-    assert!(words(&mut world, cancel("s1")).contains("`pflex sds maintenance exit` ends that"));
+    assert!(words(&mut world, cancel("s1")).contains("end that with `pflex sds maintenance exit`"));
     // A permanent drain started meanwhile outlasts the maintenance.
     world.ok(drain("s1"));
     settle(&mut world, &mut looks);

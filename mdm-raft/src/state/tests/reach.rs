@@ -45,11 +45,11 @@ fn a_client_that_does_not_reach_a_server_is_named_with_volume_server_and_time() 
     let mut world = with_clients();
     world.now = 22_000;
     world.ok(judge(1, &[2, 9], &[1]));
-    let words = "does not reach sds s2 (no connection within 1s): IO of volume v has waited 21 s there; the server answers \
-                 the MDM, so look at the network between the two";
+    let words = "cannot reach server s2 (no connection within 1s): IO to volume v has been stalled for 21 s; the \
+                 server is active, so check the network between the two";
     assert_eq!(told(&world), [(Severity::Warning, format!("sdc a {words}"))]);
     let why = world.state.why("volume v").remove(0);
-    assert_eq!((why.state.as_str(), &why.causes[0].what), ("waiting", &format!("sdc a {words}")));
+    assert_eq!((why.state.as_str(), &why.causes[0].what), ("waiting", &format!("client a {words}")));
     assert!(world.state.why("sdc a")[0].causes.iter().any(|cause| cause.what == format!("it {words}")));
     assert_eq!(world.state.unreached().count(), 1, "of what status says");
     assert_eq!(world.reloaded(), world.state);
@@ -69,7 +69,10 @@ fn a_client_that_does_not_reach_a_server_is_named_with_volume_server_and_time() 
 
     world.now = 41_000;
     world.ok(judge(1, &[], &[]));
-    assert_eq!(told(&world)[1], (Severity::Info, "sdc a reaches sds s2 again, or needs it no more, after 40 s".into()));
+    assert_eq!(
+        told(&world)[1],
+        (Severity::Info, "sdc a reaches server s2 again, or no longer needs it, after 40 s".into())
+    );
 }
 
 #[test]
@@ -84,7 +87,7 @@ fn leads_leave_who_is_not_reached_and_return_later_each_time() {
     assert_eq!(led_by(&world, 2), 0);
     assert_eq!(watch(&mut world, &mut looks, 60), 0, "evenness takes nothing back");
     let mut events = world.state.events.values().filter(|event| event.kind == "pg.lead");
-    assert!(events.any(|event| event.what.starts_with("leads leave servers that clients do not reach, to ")));
+    assert!(events.any(|event| event.what.contains(" off servers that clients cannot reach, to ")));
 
     let mut waited = Vec::new();
     for _ in 0..3 {

@@ -27,7 +27,7 @@ fn what_is_given_changes_and_the_rest_stays_for_one_pool_or_all() {
     assert_eq!((policy(&world, "q"), policy(&world, "p")), (limited, RebuildPolicy::default()));
     world.ok(set(|set| set.bytes_per_second = Some(0)));
     let event = world.state.events_after(Revision(0)).next_back().expect("it is audited");
-    assert_eq!((event.object.as_str(), event.what.as_str()), ("all pools", "filling copies: no limit of bytes"));
+    assert_eq!((event.object.as_str(), event.what.as_str()), ("all pools", "rebuild policy: no rate limit"));
     assert_eq!(policy(&world, "q"), RebuildPolicy { bytes_per_second: 0, ..limited });
     assert_eq!(policy(&world, "p"), RebuildPolicy { bytes_per_second: 0, ..RebuildPolicy::default() });
     world.state = world.reloaded();
@@ -59,7 +59,7 @@ fn a_paused_rebuild_says_so() {
     let waits = |world: &World| world.state.rebuild_waits_for(POOL, LogTime(world.now)).join("; ");
     assert!(!waits(&world).contains("paused"));
     world.ok(set(|set| set.paused = Some(true)));
-    assert!(waits(&world).contains("it is paused"), "{}", waits(&world));
+    assert!(waits(&world).contains("rebuilds are paused"), "{}", waits(&world));
     world.ok(set(|set| set.paused = Some(false)));
     assert!(!waits(&world).contains("paused"));
 }

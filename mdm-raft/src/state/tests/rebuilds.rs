@@ -82,10 +82,10 @@ fn a_lost_server_opens_one_that_waits_for_it_and_is_done_when_all_groups_are_who
     let job = newest(&world);
     let groups = world.state.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(3))).count() as u32;
     assert_eq!(told(&job), (JobState::Waiting, groups, 0));
-    assert_eq!(waits(&world), ["s3 is DOWN; new homes once rebuild.delay_ms has passed (600 s left)"]);
-    assert_eq!(job.why, "sds s3: silent for 3 s");
+    assert_eq!(waits(&world), ["server s3 is down; rebuild on other devices starts in 10m (rebuild.delay_ms)"]);
+    assert_eq!(job.why, "sds s3: is down (silent for 3 s)");
     assert!(
-        event(&world).contains(&format!("rebuild 1 of pool p begins, {groups} groups, waiting")),
+        event(&world).contains(&format!("rebuild 1 of pool p started for {groups} PGs (waiting)")),
         "{}",
         event(&world)
     );
@@ -118,7 +118,8 @@ fn a_lost_server_opens_one_that_waits_for_it_and_is_done_when_all_groups_are_who
         5_000 + 100 * u64::from(groups),
         "time after its end is not its"
     );
-    assert!(event(&world).ends_with(&format!("rebuild 1 of pool p is done after {} ms", 5_000 + 100 * groups)));
+    let took = pflex_common::display::format_ms(5_000 + 100 * u64::from(groups));
+    assert!(event(&world).ends_with(&format!("rebuild 1 of pool p finished after {took}")));
     assert!(world.reloaded() == world.state);
 }
 
@@ -147,7 +148,7 @@ fn a_copy_that_lost_its_data_and_a_joiner_of_a_group_that_nobody_serves() {
     world.ok(lost(3, 3));
     assert_eq!(newest(&world).state, JobState::Waiting);
     let waits = waits(&world);
-    assert!(waits.iter().any(|wait| wait.ends_with("groups that nobody serves")), "{waits:?}");
+    assert!(waits.iter().any(|wait| wait.ends_with("placement groups without a primary")), "{waits:?}");
     assert_eq!(world.state.all_jobs().len(), 1, "one at a time");
 
     world.ok(returned(2, 2, 1));
@@ -186,7 +187,7 @@ fn a_lost_device_of_a_living_server_is_named() {
     let stuck = world.state.all_pgs().len();
     assert_eq!(
         waits(&world),
-        [format!("device 2 of s2 is out of service; no other fault domain has a device in service for {stuck} copies")]
+        [format!("device 2 on server s2 is down; no other fault domain has a device in service for {stuck} replicas")]
     );
 }
 
@@ -234,7 +235,7 @@ fn a_restored_cluster_keeps_them_and_they_wait_until_somebody_serves() {
     let restored = restored(&world.state.dump());
     let job = newest(&restored);
     assert_eq!((job.id, told(&job)), (before.id, (JobState::Waiting, before.groups_left, 0)));
-    assert_eq!(waits(&restored), ["the recovery after a restore is not over"]);
+    assert_eq!(waits(&restored), ["the cluster is recovering from a backup"]);
 }
 
 #[test]

@@ -134,7 +134,7 @@ fn a_group_whose_only_copy_is_lost_stays_closed_and_says_so() {
     comes_back(&mut world, &before.state, 3);
     let refused = world.say(end(&[]));
     let why = refused.error().unwrap().what.clone();
-    assert!(why.contains("sds s1 (devices 1) has not reported") && why.contains("--without s1"), "{why}");
+    assert!(why.contains("server s1 (devices 1) has not reported") && why.contains("--without s1"), "{why}");
     assert_eq!(world.refused(end(&["s2"])), ErrorCode::Precondition, "s2 is here");
     assert_eq!(world.refused(end(&["s1", "s9"])), ErrorCode::NotFound);
     world.ok(end(&["s1"]));
@@ -241,7 +241,7 @@ fn a_device_and_a_pool_of_after_the_backup_are_known_again_or_named() {
     assert!(why[0].causes.iter().any(|cause| cause.what.contains("not in the backup")), "{why:?}");
     world.ok(end(&[]));
     let event = world.state.event(world.state.revision()).unwrap();
-    assert!(event.what.contains("8 groups are on devices and not in the backup"), "{}", event.what);
+    assert!(event.what.contains("8 placement groups are on devices but not in the backup"), "{}", event.what);
     assert!(world.state.all_pgs().all(|pg| world.state.pg_state(pg) == PgState::Active));
     assert!(world.reloaded() == world.state);
 }
@@ -275,7 +275,7 @@ fn a_volume_of_which_nobody_has_data_says_so_until_it_is_mapped() {
     let mut world = back(true);
     assert_eq!(without_data(&world), ["deleted"]);
     let event = world.state.event(world.state.revision()).unwrap();
-    assert!(event.what.contains("no server has data of 1 volume"), "{}", event.what);
+    assert!(event.what.contains("no server has data for 1 volume"), "{}", event.what);
     assert!(
         world.state.why("volume deleted")[0].causes.iter().any(|cause| cause.what.contains("deleted after the backup"))
     );

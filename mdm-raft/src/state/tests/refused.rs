@@ -83,7 +83,7 @@ fn two_servers_that_lose_the_same_thing_are_not_both_told_yes() {
     world.ok(start_without(1, 11));
     let (empty, why_not) = ask(&mut world, 1, 11);
     assert!(
-        !empty && why_not.starts_with("no other copy serves placement groups 1.0, "),
+        !empty && why_not.starts_with("no other replica serves placement groups 1.0, "),
         "the other has not answered yet"
     );
     world.ok(start_without(2, 12));
@@ -127,7 +127,7 @@ fn an_operator_may_give_up_what_is_needed() {
     world.ok(reset(1));
     let event = world.state.event(world.said).unwrap();
     assert_eq!((event.kind.as_str(), event.severity), ("device.reset", Severity::Critical));
-    assert!(event.what.ends_with("8 groups had no other copy that serves"), "{}", event.what);
+    assert!(event.what.ends_with("8 placement groups had no other usable replica"), "{}", event.what);
     world.ok(start_without(1, 21));
     assert!(ask(&mut world, 1, 21).0, "also after a restart of its server");
     assert!(world.reloaded() == world.state);

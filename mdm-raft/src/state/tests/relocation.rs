@@ -65,7 +65,7 @@ fn world() -> World {
     take(&mut world, &[("v", "a")]);
     world.ok(clone("v@a", "c"));
     world.ok(create_pool("q", 1, 8));
-    refused(&mut world, begin_move("v", "q"), ErrorCode::Precondition, "has no place yet");
+    refused(&mut world, begin_move("v", "q"), ErrorCode::Precondition, "needs devices in service on");
     world.ok(create_sds("s3"));
     let Body::RegisterComponent(mut register) = register_sds(3, 3, 1) else { unreachable!() };
     register.devices[0].pool = "q".into();
@@ -89,7 +89,7 @@ fn a_volume_moves_with_its_snapshots_and_without_its_clones() {
     ] {
         refused(&mut world, disturbs, ErrorCode::Precondition, "being moved");
     }
-    refused(&mut world, delete(proto::Object::Pool, "q"), ErrorCode::InUse, "moving there");
+    refused(&mut world, delete(proto::Object::Pool, "q"), ErrorCode::InUse, "is being moved to it");
     world.ok(begin_move("v", "q"));
     finish(&mut world);
     assert_eq!(["v", "v@a", "c"].map(|name| volume(&world, name).pool.get()), [2, 2, 1]);
@@ -165,7 +165,7 @@ fn a_client_that_cannot_follow_keeps_its_volume_from_moving() {
     for body in [create_sdc("host"), register_sdc("host", 9), map("v", "host")] {
         world.ok(body);
     }
-    refused(&mut world, begin_move("v", "q"), ErrorCode::Precondition, "cannot follow a move");
+    refused(&mut world, begin_move("v", "q"), ErrorCode::Precondition, "does not support volume moves");
     world.ok(Body::NoteLayerSupport(proto::NoteLayerSupport { process_ids: vec![vec![9; 16]] }));
     world.ok(begin_move("v", "q"));
 }

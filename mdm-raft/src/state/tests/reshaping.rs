@@ -70,8 +70,8 @@ fn a_shrink_hides_the_tail_from_its_volume_alone() {
         let volume = volume(world, name);
         world.state.tree(volume.vtree).unwrap().layers.view(volume.head).sees(LayerId(0), ByteOffset(GIB))
     };
-    refused(&mut world, shrink("v", 2 * GIB), ErrorCode::Precondition, "not less");
-    refused(&mut world, shrink("v@a", GIB), ErrorCode::Precondition, "keeps its size");
+    refused(&mut world, shrink("v", 2 * GIB), ErrorCode::Precondition, "must be smaller");
+    refused(&mut world, shrink("v@a", GIB), ErrorCode::Precondition, "cannot be resized");
     let cut = begun(&mut world, shrink("v", GIB));
     world.ok(abandon(cut));
     assert!(sees_tail(&world, "v") && volume(&world, "v").size.get() == 2 * GIB);
@@ -114,7 +114,7 @@ fn snapshots_are_born_writable_or_protected_and_are_deleted_all_or_none() {
         Body::DeleteSnapshots(proto::DeleteSnapshots { snapshots: names.map(Into::into).into(), cut_id: 0 })
     };
     refused(&mut world, delete(["v@a", "v@kept"]), ErrorCode::Precondition, "protected");
-    refused(&mut world, delete(["v@a", "v"]), ErrorCode::Invalid, "no snapshot");
+    refused(&mut world, delete(["v@a", "v"]), ErrorCode::Invalid, "not a snapshot");
     world.ok(delete(["v@a", "plain"]));
     assert_eq!(world.state.all_snapshots().count(), 2);
 }

@@ -56,14 +56,14 @@ fn a_move_to_a_device_without_room_is_called_off_and_nothing_more_begins_there_f
         results(&mut world, move_live(proto::MoveKind::Balance, vec![step(&before, 1, 4)])).try_into().unwrap();
     assert!(began.accepted, "{}", began.why);
     assert_eq!(report(&mut world, &[(before.id, 4)]), 1);
-    let words = "no room on device 4 of sds s4 for copies that were to be filled there: 1 move is called off";
+    let words = "no space on device 4 on server s4 for replicas that were resyncing there: 1 move was cancelled";
     assert!(told(&world).starts_with(words), "{}", told(&world));
     let after = now(&world, before.id);
     assert_eq!((&after.replicas, after.leaving), (&before.replicas, None));
     assert_eq!((&after.config.in_sync, after.config.primary), (&before.config.in_sync, before.config.primary));
     assert_eq!(kept_empty_for(&world, 4), Some(PAUSE_MS));
     let why = format!("{:?}", world.state.why("device 4"));
-    assert!(why.contains("it had no room for a copy, and is given none until log time"), "{why}");
+    assert!(why.contains("it ran out of space, and receives no replicas for another"), "{why}");
     assert!(world.reloaded() == world.state);
     assert_eq!(report(&mut world, &[(before.id, 4)]), 0, "old news");
 
@@ -101,8 +101,8 @@ fn a_missing_copy_without_room_gets_another_home_or_it_is_said_once_that_there_i
     let elsewhere = now(&world, pg.id);
     let home = *elsewhere.replicas.iter().find(|device| !pg.replicas.contains(device)).unwrap();
     assert!([third, fourth].contains(&home.get()), "{elsewhere:?}");
-    assert!(told(&world).contains("no room on device 5 of sds s5"), "{}", told(&world));
-    assert!(told(&world).contains(&format!("new homes on device {home}")), "{}", told(&world));
+    assert!(told(&world).contains("no space on device 5 on server s5"), "{}", told(&world));
+    assert!(told(&world).contains(&format!("reassigned to device {home}")), "{}", told(&world));
 
     let last = third + fourth - home.get();
     assert_eq!(report(&mut world, &[(pg.id, home.get())]), 1);
@@ -110,17 +110,17 @@ fn a_missing_copy_without_room_gets_another_home_or_it_is_said_once_that_there_i
     let (epoch, at) = (now(&world, pg.id).config.epoch, world.said);
     assert_eq!(report(&mut world, &[(pg.id, last)]), 1);
     assert_eq!(now(&world, pg.id).config.epoch, epoch, "its IO is not disturbed for nothing");
-    assert!(told(&world).contains("nobody else may have them"), "{}", told(&world));
+    assert!(told(&world).contains("no other device can take them"), "{}", told(&world));
     assert!(world.said > at);
     assert_eq!(report(&mut world, &[(pg.id, last)]), 0, "said once");
     let why = format!("{:?}", world.state.why(&format!("pg {}", pg.id)));
-    assert!(why.contains("has had no room for copies lately, and no other that may have it has"), "{why}");
+    assert!(why.contains("recently ran out of space, and no other eligible device has any"), "{why}");
     let waits = world.state.rebuild_waits_for(pg.id.pool, LogTime(world.now));
-    assert!(waits.iter().any(|wait| wait.contains("has had no room lately")), "{waits:?}");
+    assert!(waits.iter().any(|wait| wait.contains("recently ran out of space")), "{waits:?}");
     let places = no_places(&world.state, LogTime(world.now));
     assert_eq!((places[0].no_place, places[0].copies), (NoPlace::Room as u32, 1));
     world.ok(Body::JudgeRoom(proto::JudgeRoom { pools: vec![], places }));
-    assert!(told(&world).ends_with("add disks or servers, delete volumes, or trim what files no longer use"));
+    assert!(told(&world).ends_with("add devices or servers, delete volumes, or run fstrim on the clients"));
     assert!(no_places(&world.state, LogTime(world.now + 2 * PAUSE_MS)).is_empty(), "that it is tried again is no news");
     filled(&mut world, pg.id);
     assert!(now(&world, pg.id).is_whole(), "it is tried on, and there was room after all");
@@ -131,18 +131,18 @@ fn a_missing_copy_without_room_gets_another_home_or_it_is_said_once_that_there_i
 fn what_is_no_want_of_room_is_refused() {
     let mut world = and_one(3);
     let pg = first_on(&world, 1);
-    refused(&mut world, no_room(&pg, 1, 0), "has everything");
-    refused(&mut world, no_room(&pg, 4, 0), "has no copy to give up");
+    refused(&mut world, no_room(&pg, 1, 0), "has all acknowledged writes");
+    refused(&mut world, no_room(&pg, 4, 0), "has no replica of it");
     let [began] = results(&mut world, move_live(proto::MoveKind::Balance, vec![step(&pg, 1, 4)])).try_into().unwrap();
     assert!(began.accepted, "{}", began.why);
     let pg = now(&world, pg.id);
     let other = (1..=3).find(|n| !pg.replicas.contains(&DeviceId(*n))).unwrap();
-    refused(&mut world, no_room(&pg, 4, other), "is part of a move already");
+    refused(&mut world, no_room(&pg, 4, other), "is already part of a move");
     world.ok(lost(4, 4));
     let mut world = and_one(3);
     world.ok(lost(3, 3));
     let pg = first_on(&world, 3);
-    refused(&mut world, no_room(&pg, 3, 4), "is out of service");
+    refused(&mut world, no_room(&pg, 3, 4), "is down");
     let mut before = NoRoom::again(None, LogTime(0));
     for minutes in [10, 20, 40, 80, 160, 320, 640, 1_280, 1_440, 1_440] {
         assert_eq!(before.pause_ms, minutes * 60_000);

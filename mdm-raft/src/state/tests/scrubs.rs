@@ -98,17 +98,18 @@ fn faults_of_a_disk_are_told_once_with_what_is_new() {
     let mut world = with_two();
     let events = |world: &World| world.state.events_after(Revision(0)).count();
     world.ok(note(0, 3));
-    assert_eq!(
-        last(&world),
-        (Severity::Warning, "3 blocks could not be read and were put back from another copy".into())
-    );
+    assert_eq!(last(&world), (Severity::Warning, "3 unreadable blocks were repaired from another replica".into()));
     let before = events(&world);
     world.ok(note(0, 3));
     assert_eq!(events(&world), before, "said before");
     world.ok(note(2, 5));
     let (severity, what) = last(&world);
     assert_eq!(severity, Severity::Critical);
-    assert!(what.starts_with("2 reads of blocks that no copy can read") && what.contains("; 2 blocks"), "{what}");
+    assert!(
+        what.starts_with("2 reads of blocks that are unreadable on every replica")
+            && what.contains("; 2 unreadable blocks were repaired"),
+        "{what}"
+    );
     let stale = Body::NoteDevice(proto::NoteDevice { device_id: 1, incarnation: 9, ..Default::default() });
     assert_eq!(world.refused(stale), ErrorCode::Precondition);
     assert!(world.reloaded() == world.state);

@@ -79,10 +79,10 @@ fn a_snapshot_is_a_volume_that_nobody_writes() {
         ..Default::default()
     };
     world.ok(Body::MapVolume(read_only));
-    refused(&mut world, delete_volume("v@monday"), ErrorCode::InUse, "mapped to sdc c");
+    refused(&mut world, delete_volume("v@monday"), ErrorCode::InUse, "mapped to client c");
     let resize = Body::ResizeVolume(proto::ResizeVolume { name: "v@monday".into(), size_bytes: 2 * GIB });
-    refused(&mut world, resize, ErrorCode::Precondition, "stays as it is");
-    refused(&mut world, begin(&[("v@monday", "again")]), ErrorCode::Precondition, "never changes");
+    refused(&mut world, resize, ErrorCode::Precondition, "cannot be resized");
+    refused(&mut world, begin(&[("v@monday", "again")]), ErrorCode::Precondition, "read-only snapshot");
     world.ok(unmap("v@monday", "c"));
 
     world.ok(thaw("v@monday"));
@@ -102,23 +102,23 @@ fn names_and_targets_that_cannot_be_are_refused_with_the_reason() {
         refused(&mut world, begin(&[("v", name)]), ErrorCode::Invalid, "letters, digits");
         refused(&mut world, begin_clones(&[("v", name)]), ErrorCode::Invalid, "letters, digits");
     }
-    refused(&mut world, begin(&[]), ErrorCode::Invalid, "no volume is named");
-    refused(&mut world, begin(&[("w", "a")]), ErrorCode::NotFound, "no volume of this name");
-    refused(&mut world, begin(&[("v", "a"), ("v", "b")]), ErrorCode::Invalid, "it is named twice");
-    refused(&mut world, clone("v", "w"), ErrorCode::Precondition, "it is being written");
-    refused(&mut world, thaw("v"), ErrorCode::Invalid, "no snapshot");
+    refused(&mut world, begin(&[]), ErrorCode::Invalid, "no volume was given");
+    refused(&mut world, begin(&[("w", "a")]), ErrorCode::NotFound, "no volume with this name");
+    refused(&mut world, begin(&[("v", "a"), ("v", "b")]), ErrorCode::Invalid, "it is listed twice");
+    refused(&mut world, clone("v", "w"), ErrorCode::Precondition, "it is writable");
+    refused(&mut world, thaw("v"), ErrorCode::Invalid, "not a snapshot");
     let none = Body::BeginCut(proto::BeginCut::default());
-    refused(&mut world, none, ErrorCode::Invalid, "no purpose");
+    refused(&mut world, none, ErrorCode::Invalid, "unknown snapshot barrier purpose");
     take(&mut world, &[("v", "a")]);
-    refused(&mut world, begin(&[("v", "a")]), ErrorCode::AlreadyExists, "of this name already");
-    refused(&mut world, clone("v@a", "v"), ErrorCode::AlreadyExists, "of this name already");
+    refused(&mut world, begin(&[("v", "a")]), ErrorCode::AlreadyExists, "name is already in use");
+    refused(&mut world, clone("v@a", "v"), ErrorCode::AlreadyExists, "name is already in use");
     refused(&mut world, clone("v@a", "v@b"), ErrorCode::Invalid, "letters, digits");
     refused(&mut world, create_volume("v@b", GIB), ErrorCode::Invalid, "letters, digits");
     let old = [
         Body::CreateSnapshot(proto::CreateSnapshot { volume: "v".into(), name: "b".into() }),
         Body::SetSnapshotState(proto::SetSnapshotState { volume_id: 1, snapshot_id: 1, state: 2 }),
     ];
-    old.into_iter().for_each(|body| refused(&mut world, body, ErrorCode::Invalid, "took no snapshots"));
+    old.into_iter().for_each(|body| refused(&mut world, body, ErrorCode::Invalid, "is obsolete"));
 }
 
 fn begin_clones(targets: &[(&str, &str)]) -> Body {
@@ -137,17 +137,17 @@ fn snapshots_are_called_after_their_volume_and_keep_its_name_for_it() {
     world.ok(rename_volume("v", "w"));
     assert_eq!(volume(&world, "w@a@b").of, Some(volume(&world, "w@a").id));
     assert_eq!(volume(&world, "v2@a").of, Some(volume(&world, "v2").id), "another one's stays as it is");
-    refused(&mut world, rename_volume("w@a", "x"), ErrorCode::Invalid, "give w@NAME");
-    refused(&mut world, rename_volume("w@a", "v2@b"), ErrorCode::Invalid, "give w@NAME");
+    refused(&mut world, rename_volume("w@a", "x"), ErrorCode::Invalid, "use w@NAME");
+    refused(&mut world, rename_volume("w@a", "v2@b"), ErrorCode::Invalid, "use w@NAME");
     refused(&mut world, rename_volume("w@a", "w@a/b"), ErrorCode::Invalid, "letters, digits");
     world.ok(rename_volume("w@a", "w@c"));
     assert_eq!(world.state.snapshots_of(volume(&world, "w")).count(), 1);
     assert!(world.state.volume_by_name("w@c@b").is_some());
 
     world.ok(delete_volume("w"));
-    refused(&mut world, create_volume("w", GIB), ErrorCode::AlreadyExists, "its snapshot w@c keeps the name");
-    refused(&mut world, rename_volume("v2", "w"), ErrorCode::AlreadyExists, "its snapshot w@c keeps the name");
-    refused(&mut world, clone("w@c@b", "w"), ErrorCode::AlreadyExists, "its snapshot w@c keeps the name");
+    refused(&mut world, create_volume("w", GIB), ErrorCode::AlreadyExists, "is reserved by snapshot w@c");
+    refused(&mut world, rename_volume("v2", "w"), ErrorCode::AlreadyExists, "is reserved by snapshot w@c");
+    refused(&mut world, clone("w@c@b", "w"), ErrorCode::AlreadyExists, "is reserved by snapshot w@c");
     world.ok(delete_volume("w@c"));
     world.ok(delete_volume("w@c@b"));
     world.ok(create_volume("w", GIB));
@@ -227,13 +227,13 @@ fn a_protected_snapshot_stays_until_both_clocks_have_passed_its_end() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     take(&mut world, &[("v", "a")]);
-    refused(&mut world, protect("v", HOUR), ErrorCode::Invalid, "no snapshot");
-    refused(&mut world, protect("v@a", 0), ErrorCode::Invalid, "can be protected for");
-    refused(&mut world, protect("v@a", u64::MAX), ErrorCode::Invalid, "can be protected for");
+    refused(&mut world, protect("v", HOUR), ErrorCode::Invalid, "not a snapshot");
+    refused(&mut world, protect("v@a", 0), ErrorCode::Invalid, "at most 3653d (10 years)");
+    refused(&mut world, protect("v@a", u64::MAX), ErrorCode::Invalid, "at most 3653d (10 years)");
     world.ok(protect("v@a", 2 * HOUR));
     world.ok(protect("v@a", HOUR));
-    refused(&mut world, delete_volume("v@a"), ErrorCode::Precondition, "another 120 minutes");
-    refused(&mut world, thaw("v@a"), ErrorCode::Precondition, "stays as it is");
+    refused(&mut world, delete_volume("v@a"), ErrorCode::Precondition, "another 2h");
+    refused(&mut world, thaw("v@a"), ErrorCode::Precondition, "cannot be made writable");
     let began = 1_700_000_000_000;
     let at = |wall_ms| Command::internal(wall_ms, delete_volume("v@a"));
     world.now += 30 * 24 * HOUR;

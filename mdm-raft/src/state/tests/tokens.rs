@@ -97,7 +97,7 @@ fn in_per_io_mode_each_operation_has_a_token_that_names_it() {
         (proto::IoPlan { volume_id: 1, ..write }, "lease mode"),
         (proto::IoPlan { volume_id: 9, ..write }, "no such volume"),
         (proto::IoPlan { device_id: 99, ..write }, "no device"),
-        (proto::IoPlan { device_id: 3, ..write }, "no copy of the chunk"),
+        (proto::IoPlan { device_id: 3, ..write }, "no replica of the chunk"),
         (proto::IoPlan { from_byte: write.to_byte, ..write }, "not within one chunk"),
         (proto::IoPlan { to_byte: 3 << 20, ..write }, "not within one chunk"),
         (proto::IoPlan { from_byte: GIB, to_byte: GIB + 1, ..write }, "not within one chunk"),

@@ -193,7 +193,7 @@ fn a_device_goes_only_without_copies_and_a_pool_that_held_nothing_does_without_i
     let error = outcome.error().expect("it holds copies");
     assert_eq!(error.code(), ErrorCode::InUse);
     assert!(
-        error.what.contains("of pool p and ") && error.what.contains("`pflex device drain 3` moves them"),
+        error.what.contains("of pool p and ") && error.what.contains("move them away with `pflex device drain 3`"),
         "{}",
         error.what
     );

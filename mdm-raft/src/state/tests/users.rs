@@ -167,7 +167,7 @@ fn what_is_done_is_in_the_audit_and_no_hash_is() {
         said,
         [
             "cluster mallory was refused 3 times: wrong password; eve was refused 3 times: wrong password",
-            "cluster takes requests only of callers that it knows",
+            "cluster authentication is on: the API accepts only authenticated requests",
             "user alice logged in from 10.0.0.1 with the password",
             "user alice created as admin",
         ]

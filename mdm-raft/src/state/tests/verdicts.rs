@@ -143,7 +143,7 @@ fn the_event_of_many_has_words_for_each() {
     let event = world.state.events_after(Revision(0)).next_back().unwrap().clone();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.lost", "cluster"));
     assert!(
-        event.what.starts_with("sds s1 silent for 3 s; sds s2 silent for 3 s; 8 placement groups"),
+        event.what.starts_with("sds s1 is down (silent for 3 s); sds s2 is down (silent for 3 s); 8 placement groups"),
         "{}",
         event.what
     );
@@ -152,7 +152,7 @@ fn the_event_of_many_has_words_for_each() {
     assert_eq!(of, ["sds s1", "sds s2", "pool p"], "each server, and the rebuild that begins");
     let why = world.state.why("sds s2");
     assert_eq!(why[0].causes[0].revision, Some(event.revision), "{why:?}");
-    assert!(format!("{why:?}").contains("last change: silent for 3 s (sds.lost), by the leader"), "{why:?}");
+    assert!(format!("{why:?}").contains("last change: is down (silent for 3 s) (sds.lost), by the leader"), "{why:?}");
     assert!(world.reloaded() == world.state);
 
     world.ok(judge([returned(1, 1, 1), lost(99, 1)]));

@@ -1,4 +1,4 @@
-//! Conversations about volumes and mappings.
+//! Tests of volumes and mappings.
 
 use super::{
     cuts::take,

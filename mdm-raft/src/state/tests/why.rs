@@ -1,4 +1,4 @@
-//! Every state explains itself, with the command that made it so.
+//! Tests of `pflex why`: each state is explained, with the command that caused it.
 
 use super::world::{GIB, World, create_sdc, create_sds, create_volume, lost, map, register_sdc, returned};
 use crate::state::Explanation;
@@ -26,20 +26,20 @@ fn a_lost_server_is_behind_its_devices_groups_pools_volumes_and_the_cluster() {
     world.ok(lost(1, 1));
     let verdict = world.said.get();
     let sds = one(&world, "sds s1");
-    assert_eq!((sds.state.as_str(), says(&sds, "sds s1 is lost")), ("lost", verdict));
-    assert_eq!(says(&one(&world, "device 1"), "out of service"), verdict);
+    assert_eq!((sds.state.as_str(), says(&sds, "server s1 is down")), ("lost", verdict));
+    assert_eq!(says(&one(&world, "device 1"), "is down"), verdict);
     let degraded = world.state.all_pgs().find(|pg| pg.config.in_sync.len() == 1).expect("some lost a copy").id;
     let pg = one(&world, &format!("pg {degraded}"));
-    assert_eq!((pg.state.as_str(), says(&pg, "sds s1")), ("degraded", verdict));
-    says(&pg, "not in sync: it misses writes");
+    assert_eq!((pg.state.as_str(), says(&pg, "server s1")), ("degraded", verdict));
+    says(&pg, "out of sync: it lacks writes");
     for words in ["pool p", "volume v", "cluster"] {
         assert_eq!(one(&world, words).state, "degraded", "{words}");
     }
-    assert_eq!(says(&one(&world, "volume v"), "changed last at revision"), verdict);
+    assert_eq!(says(&one(&world, "volume v"), "last changed at revision"), verdict);
 
     world.ok(lost(2, 2));
     assert_eq!(one(&world, "v").state, "unavailable", "a bare name is enough");
-    says(&one(&world, "cluster"), "never promoted (I3)");
+    says(&one(&world, "cluster"), "no in-sync replica is in service");
     world.ok(returned(2, 2, 1));
     assert_eq!(one(&world, "v").state, "degraded");
 }
@@ -47,7 +47,7 @@ fn a_lost_server_is_behind_its_devices_groups_pools_volumes_and_the_cluster() {
 #[test]
 fn what_was_never_seen_or_has_no_place_or_no_user_is_told_what_is_missing() {
     let mut world = World::with_sds(1);
-    says(&one(&world, "pool p"), "(I5)");
+    says(&one(&world, "pool p"), "on 2 servers (or fault sets) for 2 copies, and has them on 1");
     world.ok(create_sds("s9"));
     assert_eq!(one(&world, "s9").state, "never seen");
     world.ok(create_sdc("c"));
@@ -57,7 +57,7 @@ fn what_was_never_seen_or_has_no_place_or_no_user_is_told_what_is_missing() {
 
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
-    says(&one(&world, "volume v"), "mapped to no SDC");
+    says(&one(&world, "volume v"), "not mapped to any client");
     world.ok(create_sdc("v"));
     world.ok(register_sdc("v", 1));
     world.ok(map("v", "v"));

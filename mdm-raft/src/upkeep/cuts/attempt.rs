@@ -99,7 +99,7 @@ impl Cutting {
         let lead =
             |pg: &&crate::state::model::Pg| pg.config.primary.and_then(|device| pg.config.member(device).copied());
         let unserved = groups.iter().find(|pg| lead(pg).is_none());
-        let unserved = unserved.map(|pg| format!("nobody serves placement group {}", pg.id));
+        let unserved = unserved.map(|pg| format!("placement group {} is unavailable (no primary)", pg.id));
         let leads: BTreeSet<Member> = groups.iter().filter_map(lead).collect();
         Self {
             id: AttemptId { cut: cut.id, attempt: cut.attempt },
@@ -153,7 +153,7 @@ impl Cutting {
             }
             Heard::Opened(member, unbroken) if self.step == Step::Opening => {
                 if self.silent.remove(&member) && !unbroken {
-                    self.failed = Some(format!("{member} had to let writes go before all had closed"));
+                    self.failed = Some(format!("{member} had to resume writes before all primaries had paused them"));
                 }
                 None
             }
@@ -190,13 +190,15 @@ impl Cutting {
             Step::Preparing => {
                 let (left, all) = (self.unprepared.len(), self.servers.len());
                 let first = self.unprepared.first().map(ToString::to_string).unwrap_or_default();
-                format!("{left} of {all} servers do not say that they know of it, the first is sds {first}")
+                format!("{left} of {all} servers have not acknowledged the snapshot barrier, including server #{first}")
             }
-            Step::Closing => format!("{} does not say that it holds writes back", first(&self.silent)),
+            Step::Closing => format!("{} has not confirmed that writes are paused", first(&self.silent)),
             Step::Opening if !self.silent.is_empty() => {
-                format!("{} does not say that writes go on", first(&self.silent))
+                format!("{} has not confirmed that writes have resumed", first(&self.silent))
             }
-            Step::Opening => format!("{} does not say that all is on disk on every copy", first(&self.unsettled)),
+            Step::Opening => {
+                format!("{} has not confirmed that earlier writes are durable on all replicas", first(&self.unsettled))
+            }
         }
     }
 }

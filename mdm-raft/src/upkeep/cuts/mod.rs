@@ -110,7 +110,7 @@ impl Cuts {
 fn begin(cut: &Cut, state: &State, leads_since: Revision, now: LogTime, todo: &mut Todo) -> Driven {
     if cut.since < leads_since {
         // The previous leader's orders may still be in flight, and the replies to them are unknown.
-        let why = "the MDM that led it does not lead any more".to_owned();
+        let why = "the MDM leader changed during the attempt".to_owned();
         return Driven::Rests { attempt: cut.attempt, why, until: now };
     }
     let cutting = Cutting::begin(cut, state);
@@ -157,7 +157,10 @@ impl Driven {
         if cut.purpose == (Purpose::Move { last: true })
             && now.get().saturating_sub(cut.begun.get()) > rounds::LONGEST_HOLD_MS
         {
-            return Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: "it holds IO for too long".to_owned() }));
+            return Some(Body::AbandonCut(proto::AbandonCut {
+                cut_id,
+                why: "the final switchover paused IO for too long".to_owned(),
+            }));
         }
         match self {
             Self::Runs(cutting, ..) => {

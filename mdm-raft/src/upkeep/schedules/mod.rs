@@ -1,7 +1,8 @@
 //! The leader's decisions about snapshot schedules. The state and two clocks come in, and commands go out, which
-//! `api::schedules` proposes. Nothing else is read but the time zone database.
+//! `api::snapshot::schedules` proposes. Nothing else is read but the time zone database.
 //!
-//! Reading order: `timetable` (when ticks are), `ledger` (what is remembered), `retention` (what stays), `scheduler` (what to do next).
+//! Reading order: `timetable` (when ticks are), `run_history` (what is remembered), `retention` (what stays),
+//! `scheduler` (what to do next).
 //!
 //! **Invariant:** every command is one that release 0.3.0 applies, so running a schedule never prevents a downgrade.
 

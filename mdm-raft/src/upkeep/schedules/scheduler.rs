@@ -305,9 +305,10 @@ pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks)
         ledger.since_ms = ledger.origin_ms.map_or(0, |origin_ms| clocks.wall_ms.saturating_sub(origin_ms));
     }
     if !ledger.fits() {
-        let remedy = "delete old snapshots, or unassign volumes that have not been taken for long";
+        let remedy = "delete old snapshots, or unassign volumes that have had no recent snapshot";
         return Err(format!(
-            "schedule {}: its snapshots are of too many runs to keep their levels; {remedy}",
+            "cannot change schedule {}: its snapshots span too many runs to record their retention levels; \
+                 {remedy}",
             old.name
         ));
     }
@@ -336,14 +337,15 @@ fn failure(missing: &[&Volume], worst: Option<(&Volume, &Obstacle)>) -> Failure 
         Some((volume, obstacle)) => (volume.name.as_str(), obstacle.why.as_str()),
         None => (
             volumes.first().map_or("", String::as_str),
-            "the storage servers have not completed its snapshot; `pflex event list` has the cause",
+            "the storage servers have not completed its snapshot; see `pflex event list` for the cause",
         ),
     };
     let others = if volumes.len() > 1 { format!(" (one of {} volumes)", volumes.len()) } else { String::new() };
     Failure { why: format!("{FAILURE_PREFIX}volume {volume}{others}: {cause}"), volumes }
 }
 
-/// `NoteRefusals` is the only command of release 0.3.0 that leaves a warning with free text. `api::schedules` gives it its kind.
+/// `NoteRefusals` is the only command of release 0.3.0 that leaves a warning with free text. `api::snapshot::schedules`
+/// gives it its kind.
 fn failure_event(policy: &Policy, failure: &Failure) -> Body {
     let caller = proto::RefusedCaller { who: format!("schedule {}", policy.name), what: failure.why.clone(), times: 1 };
     Body::NoteRefusals(proto::NoteRefusals { callers: vec![caller] })

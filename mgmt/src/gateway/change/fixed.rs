@@ -81,13 +81,13 @@ const SETTERS: &[(Kind, &str, &str, &str)] = &[
     (System, "setRestrictedSdcMode", "restrictedSdcMode", "restrictedSdcMode"),
 ];
 
-/// Stands for the policies of all kinds of copying, which are one in pflex.
+/// Stands for all IO priority policies (rebuild, rebalance, migration): pflex has a single one.
 const IO_PRIORITY: &str = "setRebuildIoPriorityPolicy";
 const UNCOMPRESSED: &[&str] = &["None", "Invalid"];
 
 /// Options of new objects: kind, parameter, and the values that pflex can honour.
 const OPTIONS: &[(Kind, &str, &[&str])] = &[
-    // Thick is the default of PowerFlex and of many scripts. The volume is thin, and is shown so.
+    // PowerFlex and many scripts default to thick. The volume is created thin and reported as thin.
     (Volume, "volumeType", &["ThinProvisioned", "ThickProvisioned"]),
     (Volume, "useRmcache", &["false"]),
     (Volume, "compressionMethod", UNCOMPRESSED),
@@ -108,7 +108,7 @@ const OPTIONS: &[(Kind, &str, &[&str])] = &[
     (SnapshotPolicy, "secureSnapshots", &["false"]),
 ];
 
-/// Refuses options that a new object would not have.
+/// Rejects creation options that pflex cannot honour.
 pub(super) fn check_new(kind: Kind, params: &Params) -> Result<()> {
     OPTIONS.iter().filter(|row| row.0 == kind).try_for_each(|(_, key, values)| params.word(key, values).map(drop))
 }
@@ -131,7 +131,7 @@ pub(super) fn check(kind: Kind, action: &str, object: &Value, params: &Params) -
     outcome
 }
 
-/// The setters whose parameters do not compare with one field.
+/// Checks the setters whose parameters do not map to a single field.
 fn check_special(kind: Kind, action: &str, object: &Value, params: &Params) -> Result<()> {
     let text = |key| params.need::<String>(key);
     let is_listed = |ip, role| list(&object["ipList"]).contains(&json!({ "ip": ip, "role": role }));
@@ -163,7 +163,7 @@ fn check_special(kind: Kind, action: &str, object: &Value, params: &Params) -> R
     if is_unchanged { Ok(()) } else { Err(Error::unsupported(format_args!("changing {setting} through this API"))) }
 }
 
-/// A limit that is null counts as 0, which is how clients ask for none.
+/// Fails unless the field already has the requested value. A null limit counts as 0 (unlimited).
 fn holds(field: &str, value: &Value, asked: &str) -> Result<()> {
     if String::read(value).as_deref().unwrap_or("0").eq_ignore_ascii_case(asked) {
         return Ok(());

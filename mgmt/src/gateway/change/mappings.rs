@@ -1,4 +1,5 @@
-//! Mappings. The MDM checks their conditions as it applies the change, so two requests cannot both get an exclusive one.
+//! Maps and unmaps volumes. The MDM checks preconditions atomically with the change, so two requests cannot both get an
+//! exclusive mapping.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
@@ -56,9 +57,9 @@ impl Call {
         change!(self.caller, AdminClient.limit_mapping(request)).map(drop).map_err(|error| self.coded(error))
     }
 
-    /// Succeeds only when no server admits IO of the mapping any more.
+    /// Unmaps a volume. Succeeds only once no server accepts IO for the mapping.
     pub(super) async fn unmap(&self, id: Id, params: &Params) -> Result<()> {
-        // A client that is named wins over an empty `allSdcs` beside it.
+        // An explicit client takes precedence over an empty `allSdcs`.
         let is_named = params.get::<String>("sdcId")?.or(params.get("guid")?).is_some();
         let only = if params.is_set("allSdcs") && !is_named { None } else { Some(self.named_sdc(params).await?) };
         let is_meant = |mapping: &pb::Mapping| only.is_none_or(|sdc| sdc.is(mapping.sdc_id));
@@ -84,7 +85,7 @@ impl Call {
         revocations.wait(id).await
     }
 
-    /// Waits for earlier clients to lose their rights, and makes a policy's snapshot writable if that is asked for and allowed.
+    /// Waits for pending revocations of the volume, and makes a policy's snapshot writable if requested and allowed.
     async fn prepare_mapping(
         &self,
         id: Id,

@@ -24,7 +24,7 @@ impl Call {
     pub(super) async fn change(&self, change: Change, params: &Params) -> Result<Value> {
         // The MDM checks the role too, but a no-op change never reaches the MDM.
         if self.role < UserRole::Operator {
-            return Err(Error::new(StatusCode::FORBIDDEN, "Changes take the role operator or admin"));
+            return Err(Error::new(StatusCode::FORBIDDEN, "Changes require the role operator or admin"));
         }
         match change {
             Change::Create(kind) => Ok(json!({ "id": Box::pin(self.create(kind, params)).await? })),
@@ -99,7 +99,7 @@ impl Call {
         Ok(json!({}))
     }
 
-    /// PowerFlex allows objects without a name; pflex does not.
+    /// Names an object after its id: PowerFlex allows unnamed objects, but pflex does not.
     async fn name_after_id(&self, id: Id) -> Result<()> {
         self.rename(id, format!("{}-{id}", id.kind.entity().word())).await
     }
@@ -109,7 +109,7 @@ impl Call {
         if completed.is_err()
             && let Err(error) = self.remove(id).await
         {
-            tracing::warn!("{} {id} was created without all of its settings and is still there: {error:?}", id.kind);
+            tracing::warn!("{} {id} was created with incomplete settings and could not be removed: {error:?}", id.kind);
         }
         completed.map(|()| id)
     }

@@ -74,7 +74,7 @@ impl Call {
     }
 }
 
-/// The protocol cannot ask, so a change that deletes snapshots is answered with a warning.
+/// Builds the warning for a policy change that deletes snapshots; the protocol has no confirmation step.
 fn deletions(preview: &pb::SchedulePreview) -> Option<String> {
     /// Clients limit the size of headers.
     const MAX_NAMES: usize = 10;

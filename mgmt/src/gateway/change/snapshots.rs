@@ -1,5 +1,6 @@
-//! Snapshots. In PowerFlex any volume or snapshot can be the source of a snapshot or of a restore. pflex takes snapshots of what is
-//! writable and restores from what is read-only, so the other two cases go through a clone and a temporary snapshot.
+//! Takes and restores snapshots. In PowerFlex any volume or snapshot can be the source of either. pflex snapshots only
+//! writable volumes and restores only from read-only snapshots, so the other two cases use a clone and a temporary
+//! snapshot.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
@@ -59,7 +60,7 @@ impl Call {
             return self.restore(id, source).await;
         }
         let (taken, _) = self.take(vec![(source, name::provisional())], true, 0).await?;
-        let temporary = *taken.first().ok_or_else(|| Error::refused("The MDM named no snapshot"))?;
+        let temporary = *taken.first().ok_or_else(|| Error::refused("The MDM returned no snapshot"))?;
         let restored = self.restore(id, temporary).await;
         restored.and(self.remove(temporary).await)
     }

@@ -34,7 +34,9 @@ impl Call {
         if let Some(asked) = params.get::<bool>("rebalanceEnabled")?
             && self.settings().await?.get("rebalance.auto") != Some(&asked.into())
         {
-            return Err(Error::unsupported("rebalanceEnabled for one pool; the setting rebalance.auto is for all"));
+            return Err(Error::unsupported(
+                "rebalanceEnabled for one pool; the setting rebalance.auto applies to all pools",
+            ));
         }
         let request = pb::CreatePoolRequest { name, domain: domain(params)?, copies: 2, ..Default::default() };
         let id = Kind::StoragePool.id(change!(self.caller, AdminClient.create_pool(request))?.id);
@@ -75,7 +77,7 @@ impl Call {
         self.keep_if(id, labelled).await
     }
 
-    /// Gives a device that its server has registered to a pool.
+    /// Assigns a device that its server has already registered to a pool.
     pub(super) async fn add_device(&self, params: &Params) -> Result<Id> {
         let (sds, pool) = (params.id("sdsId", Kind::Sds)?, params.id("storagePoolId", Kind::StoragePool)?);
         let (path, name) = (params.need::<String>("deviceCurrentPathname")?, params.get::<String>("name")?);
@@ -203,7 +205,7 @@ fn domain(params: &Params) -> Result<String> {
     params.id("protectionDomainId", Kind::ProtectionDomain).map(Id::reference)
 }
 
-/// The addresses of `sdsIpList`, with commas between them.
+/// Returns the addresses of `sdsIpList`, comma-separated.
 fn sds_ips(entries: Vec<Params>) -> Result<String> {
     let ip = |entry: Params| {
         let entry: Params = entry.get("SdsIp")?.unwrap_or(entry);

@@ -19,7 +19,7 @@ pub(super) enum Tie {
     Device,
 }
 
-/// Owner, name, and members.
+/// Owner kind, relationship name, member kind, and how members are selected.
 const RELATIONSHIPS: &[(Kind, &str, Kind, Tie)] = &[
     (System, "ProtectionDomain", ProtectionDomain, Tie::All),
     (System, "Sdc", Sdc, Tie::All),
@@ -53,7 +53,7 @@ pub(super) fn relationship(owner: Kind, name: &str) -> Option<(Kind, Tie)> {
     RELATIONSHIPS.iter().find(|row| (row.0, row.1) == (owner, name)).map(|&(.., kind, tie)| (kind, tie))
 }
 
-/// The object with its `links`.
+/// Adds `links` to an object.
 pub(super) fn linked(kind: Kind, mut object: Value) -> Value {
     let own = format!("/api/instances/{kind}::{}", text(&object["id"]));
     let mut links = vec![("self".to_owned(), own.clone())];

@@ -1,5 +1,5 @@
-//! Requests that change nothing. The objects are made in [`system`], [`topology`] and [`volumes`]; look-ups and relationships work
-//! on their JSON, so they agree with what a client sees in the lists.
+//! Read-only requests. Objects are built in [`system`], [`topology`] and [`volumes`]; lookups and relationships work on
+//! their JSON, so they agree with the lists.
 
 mod links;
 mod statistics;
@@ -63,7 +63,7 @@ impl Call {
     }
 
     pub(super) async fn object(&self, id: Id) -> Result<Value> {
-        // Only volumes are too many to list for the sake of one.
+        // Volumes are fetched by id; the other kinds are few enough to list.
         let found = if id.kind == Kind::Volume {
             self.volume_objects(Some(id)).await?.pop().map(|volume| links::linked(id.kind, volume))
         } else {
@@ -134,7 +134,7 @@ impl Call {
     }
 }
 
-/// A text field of an object that was made here.
+/// Returns a string field of an object that the gateway built.
 pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

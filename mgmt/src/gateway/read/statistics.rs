@@ -1,5 +1,5 @@
-//! Statistics. Capacity comes from the leader with each request, because schedulers place volumes by it. Rates are those of the
-//! console's last reading of the clients. A property that pflex does not measure is zero.
+//! Statistics. Capacity is read from the leader for each request, because schedulers use it to place volumes. Rates
+//! come from the console's last poll of the clients. Properties that pflex does not measure are zero.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,9 +20,9 @@ use crate::{
     },
 };
 
-/// The window of the clients' rates.
+/// The window over which clients measure rates.
 const RATE_SECONDS: u32 = 10;
-/// A new leader gets a report for every device within two seconds, or declares the device lost after three.
+/// A new leader gets a report for every device within two seconds, or declares the device down after three.
 const CAPACITY_TRIES: usize = 50;
 const CAPACITY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum properties in a query, each returned for every object. PyPowerFlex requests 216 for a pool.
@@ -33,7 +33,7 @@ struct Figures {
     pools: Vec<PoolRow>,
     servers: Vec<pb::SdsRow>,
     volumes: Vec<pb::Volume>,
-    /// For each object, the positions in `volumes` of those that count for it.
+    /// For each object, the indexes in `volumes` of the volumes that belong to it.
     members: BTreeMap<Id, Vec<usize>>,
     traffic: Traffic,
 }
@@ -158,7 +158,7 @@ impl Figures {
             "capacityInUseInKb": kib(|row| row.allocated_bytes() * copies(row)),
             "thinCapacityInUseInKb": kib(|row| row.allocated_bytes() * copies(row)),
             "unusedCapacityInKb": kib(|row| row.writable_bytes() * copies(row)),
-            // PowerFlex always has two copies, and clients halve these whatever the pool has.
+            // PowerFlex always has two copies, so clients halve these values regardless of the pool's replica count.
             "thinCapacityAllocatedInKb": 2 * kib(|row| row.provisioned_bytes),
             "snapshotCapacityInKb": 2 * frozen_kib,
             "thickCapacityInUseInKb": 0,
@@ -185,7 +185,7 @@ impl Figures {
         json!({ "numOfSds": servers.len(), "numOfDevices": ids.len(), "deviceIds": ids, "maxCapacityInKb": bytes / 1_024 })
     }
 
-    /// Reads and writes of these volumes: by all clients, or by the one that `id` names.
+    /// Returns the read and write counters of these volumes, for all clients or only for `id` if it is a client.
     fn counters(&self, id: Id, volumes: &[&pb::Volume]) -> [Value; 2] {
         let keys = volumes.iter().flat_map(|volume| volume.mappings.iter().map(|mapping| (volume.id, mapping.sdc_id)));
         let keys = keys.filter(|(_, sdc)| id.kind != Kind::Sdc || id.is(*sdc));

@@ -100,7 +100,7 @@ fn pool(pool: &pb::Pool, labels: &Properties, settings: &HashMap<String, u64>) -
         RebuildMode::Limit => "limitNumOfConcurrentIos",
         RebuildMode::FavorAppIo | RebuildMode::Unspecified => "favorAppIos",
     };
-    // A pool has one policy for all copying.
+    // A pool has a single IO priority policy for all background data movement.
     for work in ["rebuild", "rebalance", "vtreeMigration", "protectedMaintenanceMode"] {
         object[format!("{work}IoPriorityPolicy")] = json!(policy);
         object[format!("{work}IoPriorityNumOfConcurrentIosPerDevice")] = json!(rebuild.concurrency);
@@ -181,7 +181,7 @@ fn sdc(row: &pb::SdcRow, system: Id) -> Option<Value> {
     }))
 }
 
-/// From the control port: the NBD port is often on the loopback address.
+/// Returns the IP of the client's control port, because its NBD port is often on loopback.
 pub(super) fn sdc_ip(sdc: &pb::Sdc) -> Option<String> {
     host_and_port(&sdc.addresses.as_ref()?.control).0
 }

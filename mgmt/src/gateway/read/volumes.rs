@@ -16,12 +16,12 @@ use crate::{
     show,
 };
 
-/// What the object of a volume says beyond the volume's own row.
+/// The data needed to build a volume object, besides the volume's own row.
 #[derive(Default)]
 struct Context {
     properties: Properties,
     policy_labels: Properties,
-    /// By the number of a volume.
+    /// Snapshot policy ids, by volume number.
     policies: HashMap<u64, Id>,
     clients: HashMap<u32, pb::Sdc>,
     /// Volumes known to exist. Ansible fails on a snapshot that names an ancestor which was removed.
@@ -105,7 +105,7 @@ impl Context {
     fn volume(&self, volume: &pb::Volume) -> Value {
         let ancestor = self.properties.ancestor(volume);
         let mappings: Vec<Value> = volume.mappings.iter().map(|mapping| self.mapping(mapping)).collect();
-        // A schedule's snapshot is made writable when it is first mapped so.
+        // A schedule's snapshot becomes writable when it is first mapped read-write.
         let on_demand = self.policy_labels.label(volume.policy_id, label::WRITABLE).is_some();
         json!({
             "id": Kind::Volume.id(volume.id),

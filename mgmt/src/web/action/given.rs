@@ -20,7 +20,7 @@ pub(crate) enum Refusal {
     #[error("your role does not allow this; an administrator can give you another one")]
     Role,
     /// The CSRF check failed: the page is stale, or another site sent the request.
-    #[error("this did not come from a page of your session; open the page again and repeat it")]
+    #[error("the form is outdated or came from another site (CSRF check); reload the page and try again")]
     Forged,
     /// The MDM call failed.
     #[error("{}", crate::cluster::explain(.0))]
@@ -56,14 +56,14 @@ impl Given {
     /// Parses a JSON object of strings, numbers and booleans.
     pub(crate) fn from_json(value: Value) -> Result<Self, Refusal> {
         let Value::Object(object) = value else {
-            return Err(Refusal::Value("the body is no JSON object".to_owned()));
+            return Err(Refusal::Value("the body must be a JSON object".to_owned()));
         };
         let pair = |(key, value): (String, Value)| match value {
             Value::String(text) => Ok((key, text)),
             Value::Number(number) => Ok((key, number.to_string())),
             Value::Bool(truth) => Ok((key, if truth { "yes" } else { "no" }.to_owned())),
             Value::Null | Value::Array(_) | Value::Object(_) => {
-                Err(Refusal::Value(format!("`{key}` is neither text nor number")))
+                Err(Refusal::Value(format!("`{key}` must be a string, number or boolean")))
             }
         };
         object.into_iter().map(pair).collect::<Result<_, _>>().map(Self)
@@ -119,7 +119,8 @@ impl Given {
 
     pub(crate) fn number<N: std::str::FromStr>(&self, name: &str) -> Result<N, Refusal> {
         let text = self.text(name)?;
-        text.parse().map_err(|_| Refusal::Value(format!("`{name}` is “{text}”, and not a number that can be")))
+        text.parse()
+            .map_err(|_| Refusal::Value(format!("`{name}` must be a non-negative whole number in range, got “{text}”")))
     }
 
     /// Parses a two-way choice; returns `true` for the word `yes`.
@@ -127,7 +128,7 @@ impl Given {
         match self.text(name)? {
             text if text == yes => Ok(true),
             text if text == no => Ok(false),
-            text => Err(Refusal::Value(format!("`{name}` is “{text}”; write `{yes}` or `{no}`"))),
+            text => Err(Refusal::Value(format!("`{name}` must be `{yes}` or `{no}`, got “{text}”"))),
         }
     }
 }

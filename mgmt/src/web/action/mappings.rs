@@ -23,7 +23,7 @@ pub(super) async fn limit(viewer: &Viewer, given: &Given) -> Result<String, Refu
     if iops_limit.or(bandwidth_limit).is_none() {
         return Err(Refusal::Value("`iops` and `bandwidth` are missing; give at least one".to_owned()));
     }
-    let said = format!("The limits of volume {volume} on {sdc} are in force.");
+    let said = format!("The limits of volume {volume} on {sdc} were applied.");
     let request = LimitMappingRequest { request: None, volume, sdc, iops_limit, bandwidth_limit };
     change!(viewer.caller, AdminClient.limit_mapping(request))?;
     Ok(said)
@@ -53,13 +53,13 @@ pub(super) async fn request(viewer: &Viewer, given: &Given) -> Result<(MapVolume
 pub(super) async fn find_volume(viewer: &Viewer, name: &str) -> Result<Volume, Refusal> {
     let request = ListRequest { stale: false, name: name.to_owned() };
     let volume = ask!(viewer.caller, AdminClient.list_volumes(request))?.volumes.pop();
-    volume.ok_or_else(|| Refusal::Value(format!("there is no volume {name}")))
+    volume.ok_or_else(|| Refusal::Value(format!("volume {name} does not exist")))
 }
 
 pub(super) async fn find_client(viewer: &Viewer, name: &str) -> Result<Sdc, Refusal> {
     let request = ListRequest { stale: false, name: name.to_owned() };
     let sdc = ask!(viewer.caller, AdminClient.list_sdcs(request))?.sdcs.pop().and_then(|row| row.sdc);
-    sdc.ok_or_else(|| Refusal::Value(format!("there is no client {name}")))
+    sdc.ok_or_else(|| Refusal::Value(format!("client {name} does not exist")))
 }
 
 fn limits(given: &Given) -> Result<(Option<u64>, Option<u64>), Refusal> {

@@ -19,27 +19,27 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
             let (password, role) = (password(given)?, role(given)?.into());
             let request = CreateUserRequest { name: name.clone(), password, role, ..Default::default() };
             change!(caller, UsersClient.create_user(request))?;
-            Ok(format!("{name} can log in now."))
+            Ok(format!("User {name} was created."))
         }
         Verb::SetPassword => {
             let request = ChangeUserRequest { password: Some(password(given)?), ..change };
             change!(caller, UsersClient.change_user(request))?;
-            Ok(format!("{name} has a new password, and has to log in again."))
+            Ok(format!("The password of {name} was changed; the user must log in again."))
         }
         Verb::SetRole => {
             let request = ChangeUserRequest { role: Some(role(given)?.into()), ..change };
             change!(caller, UsersClient.change_user(request))?;
-            Ok(format!("{name} has another role, and has to log in again."))
+            Ok(format!("The role of {name} was changed; the user must log in again."))
         }
         Verb::DisableUser | Verb::EnableUser => {
             let disabled = verb == Verb::DisableUser;
             change!(caller, UsersClient.change_user(ChangeUserRequest { disabled: Some(disabled), ..change }))?;
-            Ok(format!("{name} can {} log in.", if disabled { "no longer" } else { "again" }))
+            Ok(format!("User {name} was {}.", if disabled { "disabled" } else { "enabled" }))
         }
         Verb::DeleteUser => {
             let request = DeleteUserRequest { name: name.clone(), ..Default::default() };
             change!(caller, UsersClient.delete_user(request))?;
-            Ok(format!("{name} is gone, with all keys."))
+            Ok(format!("User {name} and their API keys were deleted."))
         }
         Verb::CreateKey => {
             let valid_ms = given.number::<u64>("days")?.saturating_mul(DAY_MS);
@@ -50,7 +50,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
         Verb::DeleteKey => {
             let request = DeleteKeyRequest { name: name.clone(), ..Default::default() };
             change!(caller, UsersClient.delete_key(request))?;
-            Ok(format!("Key {name} opens nothing any more."))
+            Ok(format!("API key {name} was deleted."))
         }
     }
 }
@@ -66,6 +66,6 @@ fn role(given: &Given) -> Result<UserRole, Refusal> {
         "monitor" => Ok(UserRole::Monitor),
         "operator" => Ok(UserRole::Operator),
         "admin" => Ok(UserRole::Admin),
-        other => Err(Refusal::Value(format!("`role` is “{other}”; write `monitor`, `operator` or `admin`"))),
+        other => Err(Refusal::Value(format!("`role` must be `monitor`, `operator` or `admin`, got “{other}”"))),
     }
 }

@@ -47,12 +47,12 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
             let size_bytes = size.resolve(found.volumes.first().map_or(0, |volume| volume.size_bytes));
             let request = ResizeVolumeRequest { name: name.clone(), size_bytes, ..Default::default() };
             change!(caller, AdminClient.resize_volume(request))?;
-            Ok(format!("Volume {name} has {} now.{}", crate::show::size(size_bytes), sentence(size.note())))
+            Ok(format!("Volume {name} was resized to {}.{}", crate::show::size(size_bytes), sentence(size.note())))
         }
         Verb::DeleteVolume => {
             let name = given.text("volume")?;
             if given.text("again")? != name {
-                return Err(Refusal::Value(format!("what you typed is not “{name}”, so it was not deleted")));
+                return Err(Refusal::Value(format!("the confirmation does not match “{name}”; nothing was deleted")));
             }
             change!(caller, AdminClient.delete_volume(DeleteRequest { name: name.clone(), ..Default::default() }))?;
             Ok(format!("Volume {name} was deleted."))
@@ -60,8 +60,8 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
         Verb::Rebalance => {
             let request = RebalanceRequest { pool: given.text("pool")?, ..Default::default() };
             match change!(caller, TopologyClient.rebalance(request))?.moves {
-                0 => Ok("Every device holds its share already.".to_owned()),
-                moves => Ok(format!("{moves} copies will move.")),
+                0 => Ok("The pool is already balanced.".to_owned()),
+                moves => Ok(format!("Rebalance started: {moves} replicas will move.")),
             }
         }
         Verb::Scrub => {
@@ -70,13 +70,13 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
                 caller,
                 TopologyClient.start_scrub(StartScrubRequest { pool: pool.clone(), ..Default::default() })
             )?;
-            Ok(format!("All copies of pool {pool} are being read and compared."))
+            Ok(format!("A scrub of pool {pool} was started."))
         }
         Verb::PauseRebuild | Verb::ResumeRebuild => {
             let (pool, paused) = (given.text("pool")?, action.verb == Verb::PauseRebuild);
             let request = SetRebuildPolicyRequest { pool: pool.clone(), paused: Some(paused), ..Default::default() };
             change!(caller, WorkClient.set_rebuild_policy(request))?;
-            Ok(format!("Rebuilds of pool {pool} {}.", if paused { "are paused" } else { "go on" }))
+            Ok(format!("Rebuilds of pool {pool} {}.", if paused { "are paused" } else { "were resumed" }))
         }
         Verb::EnterMaintenance => {
             let (sds, protected) = (given.text("server")?, given.is("protected", "yes", "no")?);
@@ -84,14 +84,16 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
             let reply = change!(caller, TopologyClient.enter_maintenance(request))?;
             Ok(match reply.entered {
                 true => format!("Server {sds} is in maintenance and may be stopped."),
-                false => format!("Server {sds} is being prepared: {} copies are still to move.", reply.copies_left),
+                false => {
+                    format!("Server {sds} is entering maintenance: {} replicas must move first.", reply.copies_left)
+                }
             })
         }
         Verb::ExitMaintenance => {
             let sds = given.text("server")?;
             let request = MaintenanceRequest { sds: sds.clone(), ..Default::default() };
             change!(caller, TopologyClient.exit_maintenance(request))?;
-            Ok(format!("Server {sds} takes part again."))
+            Ok(format!("Server {sds} has left maintenance."))
         }
         Verb::DrainServer | Verb::KeepServer => {
             let cancel = action.verb == Verb::KeepServer;
@@ -110,7 +112,7 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
         }
         Verb::TransferLead => {
             let reply = ask!(caller, ClusterClient.transfer_leader(TransferLeaderRequest { to: given.number("to")? }))?;
-            Ok(format!("MDM {} leads now.", reply.leader))
+            Ok(format!("MDM {} is now the leader.", reply.leader))
         }
         Verb::Acknowledge => {
             // Skip the role check while the cluster is unresponsive: that alert must be acknowledgeable too.
@@ -118,8 +120,8 @@ pub(super) async fn perform(action: &Action, app: &App, viewer: &Viewer, given: 
                 still_may(action, viewer).await?;
             }
             match app.monitor.acknowledge(given.number("alert")?, &viewer.name).await {
-                true => Ok("You look after it.".to_owned()),
-                false => Err(Refusal::Value("this alert is not open any more".to_owned())),
+                true => Ok("The alert was acknowledged.".to_owned()),
+                false => Err(Refusal::Value("this alert is no longer open".to_owned())),
             }
         }
         Verb::Telling(verb) => {
@@ -142,14 +144,11 @@ async fn still_may(action: &Action, viewer: &Viewer) -> Result<(), Refusal> {
 
 async fn drain(viewer: &Viewer, request: DrainRequest) -> Result<String, Refusal> {
     let reply = change!(viewer.caller, TopologyClient.drain(request))?;
-    let waits = if reply.waits_for.is_empty() {
-        String::new()
-    } else {
-        format!(" It waits for {}.", reply.waits_for.join(", "))
-    };
+    let waits =
+        if reply.waits_for.is_empty() { String::new() } else { format!(" Waiting: {}.", reply.waits_for.join(", ")) };
     Ok(match reply.draining {
-        true => format!("It is being emptied: {} copies are left.{waits}", reply.copies_left),
-        false => "It is not being emptied any more.".to_owned(),
+        true => format!("Draining: {} replicas left to move.{waits}", reply.copies_left),
+        false => "The drain was cancelled.".to_owned(),
     })
 }
 
@@ -164,5 +163,5 @@ fn pending(reply: &MappingReply) -> String {
         return String::new();
     }
     let left = crate::show::duration(reply.pending_until_log_ms - reply.log_time_ms + 999);
-    format!(" {} could not be told and may still serve it for {left}.", reply.waiting_for.join(", "))
+    format!(" {} could not be notified and may still accept IO for up to {left}.", reply.waiting_for.join(", "))
 }

@@ -39,7 +39,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
             change!(caller, SnapshotsClient.set_schedule(request))?;
             Ok(match count {
                 0 => format!("Schedule {name} was changed."),
-                _ => format!("Schedule {name} was changed. {count} snapshots go when the next ones have been taken."),
+                _ => format!("Schedule {name} was changed. {count} snapshots will be deleted after its next run."),
             })
         }
         Verb::Assign => {
@@ -56,15 +56,15 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
             if !find(viewer, &name).await?.volumes.values().any(|member| *member == volume) {
                 return Err(Refusal::Value(format!("volume {volume} is not on schedule {name}")));
             }
-            let said = format!("Volume {volume} is on no schedule. Its snapshots stay.");
+            let said = format!("Volume {volume} was removed from the schedule. Its snapshots are kept.");
             change!(caller, SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }))?;
             Ok(said)
         }
         Verb::Delete => {
             if given.text("again")? != name {
-                return Err(Refusal::Value(format!("what you typed is not “{name}”, so it was not deleted")));
+                return Err(Refusal::Value(format!("the confirmation does not match “{name}”; nothing was deleted")));
             }
-            let said = format!("Schedule {name} was deleted. Its snapshots stay.");
+            let said = format!("Schedule {name} was deleted. Its snapshots are kept.");
             change!(caller, SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule: name }))?;
             Ok(said)
         }

@@ -27,14 +27,14 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
         Verb::Clone => {
             let request = CloneVolumeRequest { request: None, source: volume.clone(), name: given.text("name")? };
             let clone = change!(caller, SnapshotsClient.clone_volume(request))?;
-            Ok(format!("Volume {} was made of {volume}.", clone.name))
+            Ok(format!("Volume {} was cloned from {volume}.", clone.name))
         }
         Verb::Restore => {
             let snapshot = confirmed(given, &volume)?;
             let said = format!("Volume {volume} was restored from {snapshot}.");
             let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
             let safety = change!(caller, SnapshotsClient.restore(request))?.safety_snapshot.unwrap_or_default();
-            Ok(format!("{said} What it had is in {}.", safety.name))
+            Ok(format!("{said} Its previous content is in snapshot {}.", safety.name))
         }
         Verb::Delete => {
             let snapshot = confirmed(given, &volume)?;
@@ -48,13 +48,13 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, given: &Given) -> Resul
 pub(super) async fn undelete(viewer: &Viewer, given: &Given) -> Result<String, Refusal> {
     let request = UndeleteVolumeRequest { request: None, snapshot: given.text("snapshot")? };
     let volume = change!(viewer.caller, SnapshotsClient.undelete(request))?;
-    Ok(format!("Volume {} is back, with a new id and without its mappings, labels and schedule.", volume.name))
+    Ok(format!("Volume {} was restored, with a new id and without its mappings, labels and schedule.", volume.name))
 }
 
 /// The chosen snapshot, once the name of the volume was typed.
 fn confirmed(given: &Given, volume: &str) -> Result<String, Refusal> {
     if given.text("again")? != volume {
-        return Err(Refusal::Value(format!("what you typed is not “{volume}”, so nothing was changed")));
+        return Err(Refusal::Value(format!("the confirmation does not match “{volume}”; nothing was changed")));
     }
     given.text("snapshot")
 }

@@ -158,9 +158,9 @@ const SERVER: Field = field("server", "Server", Kind::Object);
 const DEVICE: Field = field("device", "Device", Kind::Object);
 const THE_CLIENT: Field = field("client", "Client", Kind::Object);
 const ACCESS: Kind = Kind::Choice(&[
-    ("default", "as it is; read and write if it is new"),
-    ("read-write", "read and write"),
-    ("read-only", "read only"),
+    ("default", "unchanged; read-write for a new mapping"),
+    ("read-write", "read-write"),
+    ("read-only", "read-only"),
 ]);
 const IOPS: Field = optional("iops", "Requests per second", Kind::Number);
 const BANDWIDTH: Field = optional("bandwidth", "Bytes per second, like 100MB/s", Kind::Size);
@@ -172,16 +172,17 @@ const ROLE: Field = field(
     "Role",
     Kind::Choice(&[
         ("monitor", "monitor: looks"),
-        ("operator", "operator: works with storage"),
+        ("operator", "operator: manages storage"),
         ("admin", "admin: everything"),
     ]),
 );
 const ENCRYPTION: Kind = Kind::Choice(&[
     ("starttls", "STARTTLS, port 587"),
     ("tls", "TLS, port 465"),
-    ("none", "none, for this host's own server"),
+    ("none", "none, for a mail server on this host"),
 ]);
-const MOVES: Kind = Kind::Choice(&[("no", "its copies stay"), ("yes", "its copies move to other servers first")]);
+const MOVES: Kind =
+    Kind::Choice(&[("no", "keep its replicas in place"), ("yes", "move its replicas to other servers first")]);
 
 macro_rules! actions {
     ($($verb:ident $(($which:expr))? $path:literal $role:ident $place:expr, $title:literal, $what:literal, [$($field:expr),*];)*) => {
@@ -194,107 +195,107 @@ macro_rules! actions {
 
 actions! {
     CreateVolume "volumes/create" Operator Place::List(List::Volumes), "Create a volume",
-        "It takes space only as it is written.",
+        "Volumes are thin provisioned: they use space only as they are written.",
         [field("name", "Name", Kind::Text), field("pool", "Pool", Kind::Pool), field("size", "Size, like 10GiB", Kind::Size)];
     MapVolume "volumes/map" Operator Place::Object(List::Volumes), "Map to a client",
-        "The client then serves it as a block device. A limit that is left empty stays as it is; 0 is no limit.",
-        [VOLUME, CLIENT, field("access", "Access", ACCESS), IOPS, BANDWIDTH, optional("exclusive", "If another client has it", EXCLUSIVE)];
+        "The client exposes the volume as a block device. An empty limit is left unchanged; 0 is unlimited.",
+        [VOLUME, CLIENT, field("access", "Access", ACCESS), IOPS, BANDWIDTH, optional("exclusive", "If mapped to another client", EXCLUSIVE)];
     UnmapVolume "volumes/unmap" Operator Place::Object(List::Volumes), "Unmap from a client",
-        "What uses it there gets errors from then on.", [VOLUME, CLIENT];
+        "Applications that use the volume on that client get IO errors.", [VOLUME, CLIENT];
     LimitMapping "volumes/limit" Operator Place::Object(List::Volumes), "Limit a client",
-        "Requests beyond the limits wait. A limit that is left empty stays as it is; 0 is no limit.",
+        "Requests above the limits are delayed. An empty limit is left unchanged; 0 is unlimited.",
         [VOLUME, CLIENT, IOPS, BANDWIDTH];
     ResizeVolume "volumes/resize" Operator Place::Object(List::Volumes), "Resize",
-        "It grows while it is used. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB or +5G", Kind::Size)];
+        "Grows the volume, also while it is in use. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB or +5G", Kind::Size)];
     Snapshots(SnapshotVerb::Take) "volumes/snapshot" Operator Place::Object(List::Volumes), "Take a snapshot",
-        "It keeps what the volume has now, and takes space only as the volume changes.",
+        "Preserves the volume's current content, and uses space only as the volume changes.",
         [VOLUME, field("name", "Name of the snapshot", Kind::Text)];
     Snapshots(SnapshotVerb::Clone) "volumes/clone" Operator Place::Object(List::Volumes), "Clone",
         "A new volume with the same content, writable at once. To clone a snapshot, open its page.",
         [VOLUME, field("name", "Name of the new volume", Kind::Text)];
     Snapshots(SnapshotVerb::Restore) "volumes/restore" Operator Place::Object(List::Volumes), "Restore a snapshot",
-        "The volume gets its content; what it has now is kept as a safety snapshot. Unmap the volume first.",
+        "Rolls the volume back. Its current content is kept as a safety snapshot. Unmap the volume first.",
         [VOLUME, SNAPSHOT, VOLUME_AGAIN];
     Snapshots(SnapshotVerb::Delete) "volumes/delete-snapshot" Operator Place::Object(List::Volumes), "Delete a snapshot",
-        "The volume and its other snapshots stay as they are. The space returns in the background.",
+        "The volume and its other snapshots are unaffected. Space is reclaimed in the background.",
         [VOLUME, SNAPSHOT, VOLUME_AGAIN];
     DeleteVolume "volumes/delete" Operator Place::Object(List::Volumes), "Delete",
-        "Its data is gone, except for what its snapshots hold. They stay.", [VOLUME, field("again", "Type its name", Kind::Again)];
+        "Permanently deletes the volume's data. Its snapshots are kept.", [VOLUME, field("again", "Type its name", Kind::Again)];
     UndeleteVolume "volumes/undelete" Operator Place::List(List::Volumes), "Restore a deleted volume",
-        "It returns under its name, with the content of one of its snapshots.", [field("snapshot", "Snapshot, like db@monday", Kind::Text)];
+        "Recreates the volume under its old name from one of its snapshots.", [field("snapshot", "Snapshot, like db@monday", Kind::Text)];
     Schedules(ScheduleVerb::Create) "schedules/create" Operator Place::List(List::Schedules), "Create a schedule",
-        "It takes snapshots of its volumes, and deletes the old ones. Without a time zone, times are UTC.",
+        "Takes snapshots of its volumes and deletes old ones. Without a time zone, times are UTC.",
         [field("schedule", "Name", Kind::Text), field("every", EVERY, Kind::Text), field("keep", KEEP, Kind::Text), AT, ON, TIME_ZONE];
     Schedules(ScheduleVerb::Change) "schedules/change" Operator Place::Object(List::Schedules), "Change",
-        "What is left empty stays as it is. A change that deletes snapshots lists them, and must be confirmed.",
+        "Empty fields are left unchanged. A change that deletes snapshots lists them and must be confirmed.",
         [SCHEDULE, field("every", EVERY, Kind::Optional), field("keep", KEEP, Kind::Optional), AT, ON, TIME_ZONE,
-         field("again", "Only to confirm that snapshots are deleted: type its name", Kind::Optional)];
+         field("again", "To confirm deleting snapshots, type the schedule's name", Kind::Optional)];
     Schedules(ScheduleVerb::Assign) "schedules/assign" Operator Place::Object(List::Schedules), "Add a volume",
         "The volume leaves any other schedule.", [SCHEDULE, field("volume", "Volume", Kind::Text)];
     Schedules(ScheduleVerb::Unassign) "schedules/unassign" Operator Place::Object(List::Schedules), "Remove a volume",
-        "Its snapshots stay.", [SCHEDULE, field("volume", "Volume", Kind::Text)];
+        "Its snapshots are kept.", [SCHEDULE, field("volume", "Volume", Kind::Text)];
     Schedules(ScheduleVerb::Delete) "schedules/delete" Operator Place::Object(List::Schedules), "Delete",
-        "No more snapshots are taken. Those that exist stay.", [SCHEDULE, field("again", "Type its name", Kind::Again)];
+        "No more snapshots are taken. Existing snapshots are kept.", [SCHEDULE, field("again", "Type its name", Kind::Again)];
     Rebalance "pools/rebalance" Operator Place::Object(List::Pools), "Rebalance",
-        "Copies move until each device holds its share.", [POOL];
+        "Moves replicas until they are spread evenly over the devices.", [POOL];
     Scrub "pools/scrub" Operator Place::Object(List::Pools), "Scrub",
-        "Every copy is read and compared with the others.", [POOL];
+        "Reads and compares all replicas.", [POOL];
     PauseRebuild "pools/pause-rebuild" Operator Place::Object(List::Pools), "Pause rebuilds",
-        "Missing copies stay missing until you resume.", [POOL];
+        "Degraded placement groups stay degraded until you resume.", [POOL];
     ResumeRebuild "pools/resume-rebuild" Operator Place::Object(List::Pools), "Resume rebuilds",
-        "Missing copies are filled again.", [POOL];
+        "Missing replicas are rebuilt again.", [POOL];
     EnterMaintenance "servers/enter-maintenance" Operator Place::Object(List::Servers), "Enter maintenance",
-        "Once it is in maintenance it can be stopped without an alarm.", [SERVER, field("protected", "Meanwhile", MOVES)];
+        "A server in maintenance can be stopped without raising an alert.", [SERVER, field("protected", "During maintenance", MOVES)];
     ExitMaintenance "servers/exit-maintenance" Operator Place::Object(List::Servers), "Leave maintenance",
-        "It takes part again, and gets what it missed.", [SERVER];
+        "The server returns to service and resyncs the writes that it missed.", [SERVER];
     DrainServer "servers/drain" Operator Place::Object(List::Servers), "Drain",
-        "All its copies move to other servers, for good.", [SERVER];
+        "Permanently moves all its replicas to other servers.", [SERVER];
     KeepServer "servers/keep" Operator Place::Object(List::Servers), "Stop draining",
-        "What has not moved stays.", [SERVER];
+        "Replicas that have not moved yet stay on the server.", [SERVER];
     DrainDevice "devices/drain" Operator Place::Object(List::Devices), "Drain",
-        "All its copies move to other devices, for good.", [DEVICE];
+        "Permanently moves all its replicas to other devices.", [DEVICE];
     KeepDevice "devices/keep" Operator Place::Object(List::Devices), "Stop draining",
-        "What has not moved stays.", [DEVICE];
+        "Replicas that have not moved yet stay on the device.", [DEVICE];
     ApproveClient "clients/approve" Operator Place::Object(List::Clients), "Approve",
-        "It may use the volumes that are mapped to it.", [THE_CLIENT];
-    DisapproveClient "clients/disapprove" Operator Place::Object(List::Clients), "Take the approval back",
-        "It loses all volumes at once, and what uses them gets errors.", [THE_CLIENT];
-    TransferLead "cluster/transfer" Operator Place::List(List::Members), "Transfer the lead",
-        "Another MDM leads; changes wait for a moment, and IO does not.",
-        [field("to", "To MDM number; 0 is the most up-to-date one", Kind::Number)];
+        "Allows the client to use its mapped volumes.", [THE_CLIENT];
+    DisapproveClient "clients/disapprove" Operator Place::Object(List::Clients), "Revoke approval",
+        "The client loses access to all volumes at once, and its applications get IO errors.", [THE_CLIENT];
+    TransferLead "cluster/transfer" Operator Place::List(List::Members), "Transfer leadership",
+        "Makes another MDM the leader. Management requests pause briefly; IO continues.",
+        [field("to", "New leader's MDM number; 0 picks the most up-to-date", Kind::Number)];
     Acknowledge "alerts/acknowledge" Operator Place::Alert, "Acknowledge",
-        "Others see that you look after it.", [field("alert", "Alert", Kind::Object)];
+        "Shows others that you are handling this alert.", [field("alert", "Alert", Kind::Object)];
     Telling(TellingVerb::SetWebhook) "alerts/webhook" Admin Place::List(List::Alerts), "Send alerts to a webhook",
-        "Each alert is posted there as JSON when it is raised and when it is resolved. Empty sends none.",
+        "Each alert is posted as JSON when it is raised and when it is resolved. An empty URL disables this.",
         [field("url", "Address, https://…", Kind::Optional),
-         field("format", "Format: slack, google-chat, discord or json; empty chooses by the address", Kind::Optional)];
+         field("format", "Format: slack, google-chat, discord or json; detected from the URL if empty", Kind::Optional)];
     Telling(TellingVerb::TestWebhook) "alerts/test" Admin Place::List(List::Alerts), "Test the webhook",
-        "A test alert is sent now, and you see the answer.", [];
+        "Sends a test alert and shows the response.", [];
     Telling(TellingVerb::SetEmail) "alerts/email" Admin Place::List(List::Alerts), "Send alerts by e-mail",
-        "Each alert is mailed when it is raised and when it is resolved. With all fields empty none is.",
+        "Each alert is mailed when it is raised and when it is resolved. Clear all fields to disable this.",
         [field("server", "Mail server, HOST:PORT", Kind::Optional), optional("encryption", "Encryption", ENCRYPTION),
-         field("from", "From, an address", Kind::Optional), field("to", "To, addresses with commas between them", Kind::Optional),
-         field("user", "Name at the server, if it asks for one", Kind::Optional), field("password", "Password there; empty keeps the one that is set", Kind::Secret),
+         field("from", "Sender address", Kind::Optional), field("to", "Recipients, separated by commas", Kind::Optional),
+         field("user", "SMTP user name, if required", Kind::Optional), field("password", "SMTP password; unchanged if empty", Kind::Secret),
          field("ehlo_name", "EHLO name; empty uses this host's full name or its address", Kind::Optional)];
     Telling(TellingVerb::TestEmail) "alerts/test-email" Admin Place::List(List::Alerts), "Test e-mail",
-        "A test is mailed now, and you see what the server says.", [];
+        "Sends a test message and shows the mail server's response.", [];
     People(PeopleVerb::CreateUser) "users/create" Admin Place::List(List::Users), "Add a user",
-        "Who has the name and the password can log in.", [USER, PASSWORD, ROLE];
+        "The user logs in with this name and password.", [USER, PASSWORD, ROLE];
     People(PeopleVerb::SetPassword) "users/set-password" Admin Place::List(List::Users), "Set a password",
-        "All sessions of the user end.", [USER, PASSWORD];
+        "Ends all of the user's sessions.", [USER, PASSWORD];
     People(PeopleVerb::SetRole) "users/set-role" Admin Place::List(List::Users), "Set a role",
-        "All sessions of the user end.", [USER, ROLE];
+        "Ends all of the user's sessions.", [USER, ROLE];
     People(PeopleVerb::DisableUser) "users/disable" Admin Place::List(List::Users), "Disable",
         "The user cannot log in, and all sessions and keys stop working.", [USER];
     People(PeopleVerb::EnableUser) "users/enable" Admin Place::List(List::Users), "Enable",
         "The user can log in again.", [USER];
     People(PeopleVerb::DeleteUser) "users/delete" Admin Place::List(List::Users), "Delete",
-        "The user is gone, with sessions and keys.", [USER];
-    People(PeopleVerb::CreateKey) "keys/create" Admin Place::List(List::Keys), "Make a key",
-        "A program that sends it may do what the role may. It is shown once.",
-        [field("name", "Name", Kind::Text), ROLE, field("days", "Valid for days; 0 is until it is deleted", Kind::Number)];
+        "Deletes the user with their sessions and API keys.", [USER];
+    People(PeopleVerb::CreateKey) "keys/create" Admin Place::List(List::Keys), "Create an API key",
+        "A program that sends the key has the permissions of its role. The key is shown only once.",
+        [field("name", "Name", Kind::Text), ROLE, field("days", "Validity in days; 0 never expires", Kind::Number)];
     People(PeopleVerb::DeleteKey) "keys/delete" Admin Place::List(List::Keys), "Delete a key",
-        "What uses it is refused from then on.", [field("name", "Name", Kind::Text)];
+        "Programs that use the key lose access at once.", [field("name", "Name", Kind::Text)];
 }
 
 #[cfg(test)]

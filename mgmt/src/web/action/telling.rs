@@ -18,7 +18,7 @@ pub(super) async fn perform(verb: Verb, app: &App, given: &Given) -> Result<Stri
             let format = Some(given.raw("format").trim()).filter(|format| !format.is_empty());
             let format = format.map(str::parse).transpose().map_err(Refusal::Value)?;
             notifier.set_webhook(url, format).await.map_err(Refusal::Value)?;
-            let said = if url.is_empty() { "Alerts go to no webhook." } else { "Alerts go there from now on." };
+            let said = if url.is_empty() { "The webhook is disabled." } else { "Alerts are now sent to the webhook." };
             Ok(said.to_owned())
         }
         Verb::SetEmail => {
@@ -26,7 +26,7 @@ pub(super) async fn perform(verb: Verb, app: &App, given: &Given) -> Result<Stri
             let mail = mail(&completed(given, set.as_ref()), set.as_ref())?;
             notifier.set_email(mail.as_ref()).await.map_err(Refusal::Value)?;
             Ok(mail.map_or_else(
-                || "Alerts are not mailed.".to_owned(),
+                || "E-mail alerts are disabled.".to_owned(),
                 |mail| format!("Alerts are mailed to {}.", mail.to()),
             ))
         }
@@ -73,7 +73,7 @@ fn mail(given: &Given, set: Option<&Mail>) -> Result<Option<Mail>, Refusal> {
         // A partly filled form is a mistake and must not disable e-mail.
         let other = ["from", "to", "user", "password"].into_iter().find(|name| !given.raw(name).trim().is_empty());
         return other.map_or(Ok(None), |other| {
-            let why = format!("`server` is missing, and `{other}` is given; leave all fields empty to mail nothing");
+            let why = format!("`server` is missing, but `{other}` is set; leave all fields empty to disable e-mail");
             Err(Refusal::Value(why))
         });
     }
@@ -81,7 +81,9 @@ fn mail(given: &Given, set: Option<&Mail>) -> Result<Option<Mail>, Refusal> {
         "starttls" => Encryption::StartTls,
         "tls" => Encryption::Tls,
         "none" => Encryption::None,
-        other => return Err(Refusal::Value(format!("`encryption` is “{other}”; write `starttls`, `tls` or `none`"))),
+        other => {
+            return Err(Refusal::Value(format!("`encryption` must be `starttls`, `tls` or `none`, got “{other}”")));
+        }
     };
     let (server, user) = (given.text("server")?, given.raw("user").trim());
     // Passwords may begin and end with blanks.
@@ -128,7 +130,7 @@ mod tests {
         let given = |value| Given::from_json(value).unwrap();
         assert_eq!(mail(&given(json!({"encryption": "tls"})), None).unwrap(), None);
         let half = mail(&given(json!({"encryption": "tls", "to": "a@example.org"})), None).unwrap_err().to_string();
-        assert!(half.contains("`server` is missing, and `to`"), "{half}");
+        assert!(half.contains("`server` is missing, but `to`"), "{half}");
         let form = |server: &str, password: &str| {
             let (from, to) = ("p@example.org", "a@example.org");
             given(

@@ -1,4 +1,4 @@
-// Keeps a page as new as the cluster, and shows times in the viewer's own zone. Without it every page still works.
+// Refreshes the page as the cluster changes, and shows times in the browser's time zone. Pages also work without it.
 "use strict";
 
 const zone = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
@@ -10,19 +10,20 @@ function showTimes(part) {
   }
 }
 
-// What can be told apart of a link, a button or a part that scrolls: two that are alike lead to the same.
-function nature(element) {
+// Identifies a link, button or scroll region across refreshes: elements with equal keys are interchangeable.
+function elementKey(element) {
   const form = element.form ? new URLSearchParams(new FormData(element.form)) : "";
   return [element.tagName, element.getAttribute("href"), element.getAttribute("aria-label"), form].join(" ");
 }
 
-// The same element in another copy of its part; none if it is gone there.
+// Finds the matching element in the refreshed section; undefined if it no longer exists.
 function counterpart(element, old, now) {
-  const alike = (part) => [...part.querySelectorAll(element.tagName)].filter((one) => nature(one) === nature(element));
+  const key = elementKey(element);
+  const alike = (part) => [...part.querySelectorAll(element.tagName)].filter((one) => elementKey(one) === key);
   return alike(now)[alike(old).indexOf(element)];
 }
 
-// Who goes through the page by keyboard stays where they are, and what was scrolled sideways stays so.
+// Replaces a section's content, preserving keyboard focus and horizontal scroll positions.
 function replace(old, now) {
   const focused = old.contains(document.activeElement) ? document.activeElement : null;
   const again = focused && counterpart(focused, old, now);
@@ -34,18 +35,18 @@ function replace(old, now) {
 
 const live = (page) => [...page.querySelectorAll("[data-live][id]")];
 const names = (page) => live(page).map((part) => part.id).join();
-// A part in which something is being typed or chosen, or a button is just being pressed, waits for the next time.
+// A section is not refreshed while the user is typing, selecting or clicking in it.
 const isUsed = (part) => part.matches(":active") || (part.contains(document.activeElement) && document.activeElement.matches("input,select"));
 
-// Takes the live parts of the page from a new copy of it. Forms stand outside of them, so nothing that is typed is lost.
+// Fetches the page again and updates its live sections. Forms are outside them, so typed input is kept.
 async function refresh() {
   const answer = await fetch(location.href, { headers: { "x-pflex-live": "1" } });
-  // The session has ended: the answer is the way to the login.
+  // The session has expired: reloading leads to the login page.
   if (answer.status === 401 || answer.redirected) return location.reload();
   if (!answer.ok) return;
   const page = new DOMParser().parseFromString(await answer.text(), "text/html");
   showTimes(page);
-  // There is more to show than there was, as after the first answer of the cluster.
+  // The set of sections changed, for example after the cluster's first response.
   const main = document.getElementById("main");
   if (names(page) !== names(document) && !isUsed(main)) replace(main, page.getElementById("main"));
   for (const old of live(document)) {
@@ -55,10 +56,10 @@ async function refresh() {
 }
 
 let source = null;
-let heard = Date.now();
+let lastEventAt = Date.now();
 let busy = false;
 
-// A browser has few connections to a host: pages that nobody sees give theirs back.
+// Browsers limit connections per host, so hidden tabs close their event stream.
 function follow() {
   const wanted = !document.hidden;
   if (wanted === (source !== null)) return;
@@ -67,21 +68,21 @@ function follow() {
     source = null;
     return;
   }
-  heard = Date.now();
+  lastEventAt = Date.now();
   source = new EventSource(document.body.dataset.follow);
-  // Closed for good: the session has ended, which the page finds out by fetching itself, or the console could not say more now.
+  // The browser will not reconnect: either the session expired, which the refresh detects, or the console is busy.
   source.addEventListener("error", () => {
     if (source?.readyState !== EventSource.CLOSED) return;
     source = null;
     refresh().catch(() => {});
     setTimeout(follow, 5000);
   });
-  source.addEventListener("beat", () => { heard = Date.now(); });
+  source.addEventListener("beat", () => { lastEventAt = Date.now(); });
   source.addEventListener("new", async () => {
-    heard = Date.now();
+    lastEventAt = Date.now();
     if (busy) return;
     busy = true;
-    try { await refresh(); } catch { /* the mark below says it */ } finally { busy = false; }
+    try { await refresh(); } catch { /* the banner below reports an unresponsive console */ } finally { busy = false; }
   });
 }
 
@@ -90,6 +91,6 @@ if (document.body.dataset.follow) {
   follow();
   document.addEventListener("visibilitychange", follow);
   setInterval(() => {
-    document.getElementById("unheard").hidden = document.hidden || Date.now() - heard < 12000;
+    document.getElementById("unheard").hidden = document.hidden || Date.now() - lastEventAt < 12000;
   }, 1000);
 }

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pflex_common::clock::MonotonicTime;
+use pflex_common::display::format_duration;
 use pflex_common::durable::{self, DurableError};
 use pflex_common::map::{ClusterMap, Watcher};
 use pflex_common::shutdown::Shutdown;
@@ -52,29 +53,29 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Why the cache cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unusable {
-    #[error("nothing was kept")]
+    #[error("there is no cache")]
     Nothing,
     #[error(transparent)]
     File(#[from] DurableError),
-    #[error("{path} has mode {mode:o}: others than its owner may have read it")]
+    #[error("{path} has mode {mode:o}, so other users may have read it")]
     Mode { path: PathBuf, mode: u32 },
     #[error("{path} is damaged: {what}")]
     Damaged { path: PathBuf, what: &'static str },
-    #[error("{path} has version {found}, this release knows {VERSION}")]
+    #[error("{path} has format version {found}, but this release supports only {VERSION}")]
     Newer { path: PathBuf, found: u32 },
-    #[error("it is of another start of this machine, or of another machine")]
+    #[error("the cache was written before a reboot, or on another host")]
     OtherBoot,
-    #[error("it is of another directory: these files were copied")]
+    #[error("the cache was copied from another directory")]
     Copied,
-    #[error("it is of cluster {0}")]
+    #[error("the cache belongs to cluster {0}")]
     OtherCluster(ClusterId),
-    #[error("it is of generation {theirs} of the cluster, and {ours} has been followed since")]
+    #[error("the cache has cluster generation {theirs}, but this client has seen generation {ours}")]
     OtherGeneration { theirs: ClusterGeneration, ours: ClusterGeneration },
-    #[error("map and tokens are of different processes")]
+    #[error("the cached map and tokens were written by different processes")]
     Mixed,
-    #[error("its newest token was asked for {0:?} ago and has expired")]
+    #[error("the cached tokens have expired: the newest was requested {} ago", format_duration(*.0))]
     Expired(Duration),
-    #[error("its numbers are used up: it has started too often without an MDM that answered")]
+    #[error("the client has restarted too often without reaching an MDM")]
     TooOften,
 }
 
@@ -165,8 +166,8 @@ impl Kept {
             return Err(Unusable::Expired(youngest));
         }
         let damaged = |what| Unusable::Damaged { path: dir.join(MAP), what };
-        let map = pb::ClusterMap::decode(&map[..]).map_err(|_error| damaged("it is no map"))?;
-        let map = ClusterMap::from_full(map).map_err(|_error| damaged("the map makes no sense"))?;
+        let map = pb::ClusterMap::decode(&map[..]).map_err(|_error| damaged("the map cannot be decoded"))?;
+        let map = ClusterMap::from_full(map).map_err(|_error| damaged("the map is invalid"))?;
         let tokens = tokens.into_iter().filter(|token| age(token) < LIFE).collect();
         Ok(Self { owner, map, tokens })
     }
@@ -280,7 +281,10 @@ impl Keeping {
             match durable::replace_private(&self.dir.join(name), &content) {
                 Ok(()) => *last = content,
                 // This only prevents a start without MDMs; the next change retries.
-                Err(error) => warn!(error = &error as &dyn std::error::Error, "what a restart needs is not kept"),
+                Err(error) => warn!(
+                    error = &error as &dyn std::error::Error,
+                    "cannot write the offline-start cache; a restart will have to wait for an MDM"
+                ),
             }
         }
     }
@@ -295,8 +299,8 @@ fn boot_id() -> String {
 }
 
 fn file(json: &impl Serialize, rest: &[u8]) -> Vec<u8> {
-    let json = serde_json::to_vec(json).expect("plain data is always JSON");
-    let length = u32::try_from(json.len()).expect("a few kilobytes for each volume").to_le_bytes();
+    let json = serde_json::to_vec(json).expect("plain data serializes as JSON");
+    let length = u32::try_from(json.len()).expect("the cache has a few kilobytes per volume").to_le_bytes();
     let crc = crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&length), &json), rest);
     [&MAGIC[..], &VERSION.to_le_bytes(), &crc.to_le_bytes(), &length, &json, rest].concat()
 }
@@ -312,20 +316,20 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<(T, Vec<u8>), Unusable> {
     let damaged = |what| Unusable::Damaged { path: path(), what };
     let word = |at: usize| Some(u32::from_le_bytes(content.get(at..at + 4)?.try_into().ok()?));
     let (Some(version), Some(crc), Some(length)) = (word(8), word(12), word(16)) else {
-        return Err(damaged("it is too short"));
+        return Err(damaged("the file is too short"));
     };
     if content[..8] != MAGIC {
-        return Err(damaged("it is another kind of file"));
+        return Err(damaged("wrong magic number"));
     }
     if version != VERSION {
         return Err(Unusable::Newer { path: path(), found: version });
     }
     if crc != crc32c::crc32c(&content[16..]) {
-        return Err(damaged("its checksum is wrong"));
+        return Err(damaged("checksum mismatch"));
     }
     let end = HEADER.saturating_add(length as usize);
-    let json = content.get(HEADER..end).ok_or_else(|| damaged("its length is wrong"))?;
-    let json = serde_json::from_slice(json).map_err(|_error| damaged("its JSON is wrong"))?;
+    let json = content.get(HEADER..end).ok_or_else(|| damaged("invalid length"))?;
+    let json = serde_json::from_slice(json).map_err(|_error| damaged("invalid JSON"))?;
     Ok((json, content.split_off(end)))
 }
 

@@ -126,7 +126,7 @@ impl<T> Queue<T> {
         passes
     }
 
-    /// Queues a request. [`Self::due`] returns `whom` when the request is admitted.
+    /// Queues a request. [`Self::due`] returns `waiter` when the request is admitted.
     pub fn wait(&mut self, lane: Lane, cost: Cost, whom: T) -> QueueNumber {
         self.next += 1;
         let ticket = QueueNumber(self.tag(lane, cost), self.next);

@@ -92,10 +92,10 @@ impl Session {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionFault {
     /// A frame is corrupt.
-    #[error("a damaged frame: {0}")]
+    #[error("corrupt frame: {0}")]
     Frame(#[from] FrameError),
     /// A frame that an SDS never sends to a client.
-    #[error("an unexpected {0:?} frame")]
+    #[error("unexpected {0:?} frame")]
     Unexpected(FrameKind),
     /// A session was not opened in time.
     #[error("the device did not open a session in time")]
@@ -177,7 +177,7 @@ impl Core {
 
     /// Sends the frame that opens a new session, or renews one.
     fn open(&mut self, volume: VolumeId, renews: Option<(SessionId, Generation)>, now: Instant) {
-        let session = self.sessions.get_mut(&volume).expect("the caller has made it");
+        let session = self.sessions.get_mut(&volume).expect("the caller created the session");
         let Some(token) = session.waiting.first().and_then(|submission| submission.request.auth.token()) else {
             return self.abandon(volume, &AttemptError::NoToken);
         };
@@ -204,7 +204,7 @@ impl Core {
     /// Handles a refused `OpenSession`. After a temporary refusal of a renewal, queued requests are sent in the old
     /// session; otherwise they fail.
     fn opening_refused(&mut self, volume: VolumeId, refusal: Refusal, now: Instant) {
-        let session = self.sessions.get_mut(&volume).expect("the caller has found it");
+        let session = self.sessions.get_mut(&volume).expect("the caller found the session");
         let renews = session.opening.as_ref().is_some_and(|opening| opening.renews);
         let can_wait = matches!(refusal.code, RefusalCode::NotReady | RefusalCode::Busy);
         if !renews || !can_wait || session.opened.is_none() {
@@ -226,7 +226,7 @@ impl Core {
         let request = &submission.request;
         let volume = request.auth.volume();
         let opened = self.sessions.get_mut(&volume).and_then(|session| session.opened.as_mut());
-        let opened = opened.expect("the caller has looked");
+        let opened = opened.expect("the caller checked that the session is open");
         opened.sequence += 1;
         let part = request.part;
         let session = opened.id;
@@ -258,7 +258,7 @@ impl Core {
                 self.output.put(&self.scratch);
             }
             Operation::Changes(_) if !self.tells_changes => {
-                let why = "the server is of a release that has no snapshots".to_owned();
+                let why = "the server runs a release without snapshots; upgrade it".to_owned();
                 let refusal = Refusal { code: RefusalCode::BadRequest, config: None, why };
                 return submission.answer(Err(AttemptError::Refused(refusal)));
             }
@@ -379,7 +379,7 @@ impl Core {
                 | (Operation::Flush(_), Ok(Answer::Flushed(_))) => true,
                 (_, Ok(_)) => false,
             };
-            submission.answer(if fits { outcome } else { Err(AttemptError::BadReply("of another kind")) });
+            submission.answer(if fits { outcome } else { Err(AttemptError::BadReply("wrong message type")) });
         }
         Ok(())
     }

@@ -109,19 +109,19 @@ pub enum Answer {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttemptError {
     /// Nothing was sent: there is no connection.
-    #[error("not reachable: {0}")]
+    #[error("the primary is unreachable: {0}")]
     Unreachable(String),
     /// The connection broke after sending.
-    #[error("the connection was lost")]
+    #[error("the connection to the primary was lost")]
     Lost,
     /// The request timed out, or a newer session superseded the one that it was sent in.
-    #[error("no answer in time")]
+    #[error("the primary did not answer in time")]
     Retired,
     /// The placement group's primary has changed.
     #[error("the primary moved")]
     Moved,
     /// The volume has no token with which to open a session.
-    #[error("there is no token")]
+    #[error("the client has no IO token for the volume")]
     NoToken,
     /// In per-io mode, no token could be obtained for the operation.
     #[error("no token for the operation: {0}")]
@@ -130,7 +130,7 @@ pub enum AttemptError {
     #[error("refused: {}", .0.why)]
     Refused(Refusal),
     /// The reply does not match the request.
-    #[error("a reply that does not fit: {0}")]
+    #[error("invalid reply: {0}")]
     BadReply(&'static str),
 }
 
@@ -202,7 +202,7 @@ impl Link {
 
     async fn attempt(&self, request: Request, trace: Option<Context>) -> Result<Answer, AttemptError> {
         let (outcome, answered) = oneshot::channel();
-        let gone = || AttemptError::Unreachable("the link has ended".to_owned());
+        let gone = || AttemptError::Unreachable("the link is closed".to_owned());
         self.submissions.send(Submission { request, trace, outcome }).await.map_err(|_closed| gone())?;
         // If the task ends, it drops its submissions, and it is unknown whether this one was sent.
         answered.await.unwrap_or(Err(AttemptError::Lost))

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::Stream;
+use pflex_common::display::format_duration;
 use pflex_common::net;
 use pflex_common::net::data::{DataStream, dial_data};
 use pflex_proto::data::{Hello, HelloReply, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Peer, Refusal};
@@ -56,7 +57,7 @@ pub(super) async fn run(
         let connected = connected.unwrap_or_else(|_elapsed| Err(ConnectError::Timeout(patience.connect_timeout)));
         match connected {
             Err(error) => {
-                debug!(device = %greeting.device, %error, "cannot connect");
+                debug!(device = %greeting.device, %error, "cannot connect to device");
                 while let Ok(submission) = submissions.try_recv() {
                     parked.push_back(submission);
                 }
@@ -75,8 +76,10 @@ pub(super) async fn run(
                 let ended = poll_fn(|context| connection.poll(context, &mut submissions)).await;
                 match ended {
                     Ended::Unused => return,
-                    Ended::Socket(error) => info!(device = %greeting.device, %error, "connection lost"),
-                    Ended::Fault(fault) => info!(device = %greeting.device, error = %fault, "connection given up"),
+                    Ended::Socket(error) => info!(device = %greeting.device, %error, "connection to device lost"),
+                    Ended::Fault(fault) => {
+                        info!(device = %greeting.device, error = %fault, "connection to device failed")
+                    }
                 }
                 connection.core.end("the connection was lost");
             }
@@ -108,17 +111,17 @@ async fn probe_with(padding: u32, timeout: Duration, greeting: Greeting, routes:
 enum ConnectError {
     #[error("{0}")]
     Connect(#[from] net::ConnectError),
-    #[error("the map has no address of device {0}")]
+    #[error("the cluster map has no address for device {0}")]
     NoAddress(pflex_proto::ids::DeviceId),
     #[error("{0}")]
     Socket(#[from] io::Error),
     #[error("{0}")]
     Frame(#[from] pflex_proto::frame::FrameError),
-    #[error("greeting answered with {0:?}")]
+    #[error("unexpected {0:?} frame in the handshake")]
     Unexpected(FrameKind),
-    #[error("greeting refused: {0}")]
+    #[error("handshake refused: {0}")]
     Refused(String),
-    #[error("no connection within {0:?}")]
+    #[error("no connection within {}", format_duration(*.0))]
     Timeout(Duration),
 }
 
@@ -183,7 +186,7 @@ async fn park_while<T>(
                 for submission in std::mem::take(parked) {
                     if has_moved(&submission, greeting.device, routes) {
                         // Not `Moved`: the request was never sent, so it cannot have executed.
-                        submission.answer(Err(AttemptError::Unreachable("the primary moved".to_owned())));
+                        submission.answer(Err(AttemptError::Unreachable("it has moved".to_owned())));
                     } else {
                         parked.push_back(submission);
                     }

@@ -194,7 +194,7 @@ impl TokenKeeper {
                         debug!(asked = volumes.len(), issued = issued.len(), "tokens renewed");
                         self.take(&volumes, issued, Instant::now());
                         if failures > 0 {
-                            info!(failures, "tokens are renewed again");
+                            info!(failures, "IO token renewal works again");
                         }
                         failures = 0;
                     }
@@ -203,7 +203,7 @@ impl TokenKeeper {
                         if failures == 1 {
                             warn!(
                                 error = format!("{error:#}"),
-                                "tokens cannot be renewed; IO goes on until they expire"
+                                "cannot renew IO tokens; IO continues until they expire, within a minute"
                             );
                         }
                         let pause = (LEAST_INTERVAL * 2_u32.pow(failures.min(8))).min(LONGEST_PAUSE);

@@ -20,7 +20,7 @@ pub(super) const QUESTIONS_AT_ONCE: usize = 32;
 /// Maximum chunks that one request covers (1 GiB). The client gets the rest with further requests.
 pub(super) const MOST_CHUNKS: usize = 1024;
 
-/// Returns up to `most` extents from the start of `range`. They may not cover the whole range.
+/// Returns up to `max` extents from the start of `range`. They may not cover the whole range.
 pub(super) async fn extents(volume: &Volume, range: ByteRange, most: usize) -> Result<Vec<Extent>, IoError> {
     let parts = volume.spec().layout.parts(range).take(MOST_CHUNKS);
     let length: u64 = parts.clone().map(|part| u64::from(part.length)).sum();
@@ -37,7 +37,7 @@ pub(super) async fn extents(volume: &Volume, range: ByteRange, most: usize) -> R
             }
             Ok(None) => break,
             Err(_elapsed) => {
-                debug!(volume = %volume.id(), told, length, "the rest of its allocation is not known in time");
+                debug!(volume = %volume.id(), told, length, "block status timed out; reporting the rest as data");
                 extents.push(ExtentState::Data, length - told);
                 break;
             }
@@ -59,7 +59,7 @@ async fn ask(volume: &Volume, part: Part, deadline: Instant) -> Result<(Part, Op
             Ok((part, None))
         }
         Err(error) => {
-            debug!(volume = %volume.id(), chunk = %part.chunk, %error, "its allocation is not known");
+            debug!(volume = %volume.id(), chunk = %part.chunk, %error, "block status failed; reporting it as data");
             Ok((part, None))
         }
     }

@@ -14,7 +14,7 @@ use super::{Attempts, Target, Volume};
 use crate::block::{ByteRange, Extent, Extents, IoError};
 
 impl Volume {
-    /// Returns up to `most` extents from the start of `range`; they may not cover all of it. `Data` extents differ from
+    /// Returns up to `max` extents from the start of `range`; they may not cover all of it. `Data` extents differ from
     /// the read-only snapshot `since`, and `Hole` extents are unchanged.
     ///
     /// # Errors
@@ -36,7 +36,7 @@ impl Volume {
         match self.attempt(part, self.engine.patience.io_deadline, &mut Comparing(since)).await? {
             Answer::Allocation(reply) => Ok((part, reply)),
             Answer::Read(_) | Answer::Zeros(_) | Answer::Done | Answer::Written(_) | Answer::Flushed(_) => {
-                Err(IoError::Failed("a question about changes was answered as something else".to_owned()))
+                Err(IoError::Failed("unexpected reply to a changed-block query".to_owned()))
             }
         }
     }

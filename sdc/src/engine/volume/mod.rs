@@ -51,7 +51,7 @@ const GRACE: Duration = Duration::from_secs(3);
 /// A part that has been retried for this long is reported to the MDM. Its failures are recorded from half this time on.
 const LONG_WAIT: Duration = Duration::from_secs(4);
 /// The reason reported while IO waits for a placement group that has no primary.
-const NO_PRIMARY: &str = "no copy of its placement group is alive";
+const NO_PRIMARY: &str = "the placement group has no primary (no in-sync replica is available)";
 
 /// The properties of a mapped volume, from the cluster map.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -285,7 +285,7 @@ impl Volume {
                 }
                 _other => false,
             };
-            debug!(volume = %self.id, pg = %part.pg, %epoch, %device, %error, "an attempt failed");
+            debug!(volume = %self.id, pg = %part.pg, %epoch, %device, %error, "IO attempt failed");
             let mut changes = changes.unwrap_or_else(|| self.engine.routes.subscribe());
             match judge(&error, learned) {
                 Verdict::Again => pace.again(&error).await?,
@@ -351,7 +351,7 @@ impl Volume {
                 Answer::Read(Some(found)) => found,
                 Answer::Read(None) => return Ok(Piece::Hole(part.length as usize)),
                 Answer::Done | Answer::Allocation(_) | Answer::Zeros(_) | Answer::Written(_) | Answer::Flushed(_) => {
-                    return Err(IoError::Failed("a read was answered as something else".to_owned()));
+                    return Err(IoError::Failed("unexpected reply to a read".to_owned()));
                 }
             };
             if data.len() == part.length as usize && checksums.verify(part.offset, &data) {
@@ -456,7 +456,7 @@ impl<G: Gate> VolumeBackend<G> {
                 write::PartOfWrite::new(&ticket, nth, part, kind, fua, data)
             });
             if count == 1 {
-                return writes.next().expect("there is one").run(allowed).await;
+                return writes.next().expect("the request has exactly one part").run(allowed).await;
             }
             let writes = stream::iter(writes.map(|write| write.run(allowed))).buffer_unordered(PARTS_AT_ONCE);
             writes.try_for_each(|()| future::ready(Ok(()))).await
@@ -478,7 +478,10 @@ impl<G: Gate> BlockBackend for VolumeBackend<G> {
         let volume = &self.volume;
         let mut parts = volume.spec().layout.parts(range);
         let outcome = if parts.len() == 1 {
-            volume.read_part(parts.next().expect("there is one")).await.map(|piece| Payload::of([piece]))
+            volume
+                .read_part(parts.next().expect("the request has exactly one part"))
+                .await
+                .map(|piece| Payload::of([piece]))
         } else {
             let pieces = stream::iter(parts.map(|part| volume.read_part(part))).buffered(PARTS_AT_ONCE);
             pieces.try_collect::<Vec<_>>().await.map(Payload::of)
@@ -512,7 +515,7 @@ impl<G: Gate> BlockBackend for VolumeBackend<G> {
     async fn write_zeroes(&self, range: ByteRange, options: ZeroOptions) -> Result<(), IoError> {
         let ZeroOptions { durability, keep_provisioned, only_if_fast } = options;
         if only_if_fast && (keep_provisioned || whole_blocks(range).is_none()) {
-            return Err(IoError::NotSupported("these zeros would be written like any bytes"));
+            return Err(IoError::NotSupported("zeroing this range is no faster than writing it"));
         }
         if keep_provisioned {
             return self.change(range, WriteKind::ZeroNoHole, Bytes::new(), durability, self.parts(range)).await;

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use pflex_common::display::format_duration;
 use pflex_proto::ids::{DeviceId, Epoch, PgId};
 use rand::RngExt;
 use tokio::sync::watch;
@@ -49,7 +50,7 @@ impl Pace {
         self.started.map(|started| started.elapsed())
     }
 
-    /// Returns whether a `Verdict::Grace` refusal is final. The first call starts the grace period of `so_long`.
+    /// Returns whether a `Verdict::Grace` refusal is final. The first call starts the grace period of `period`.
     ///
     /// Time spent on earlier failures, such as a failover, does not count, because the new primary may be the server
     /// with the stale map. The refusal must also be for a newer `token` than the first one: the old token may be the
@@ -122,7 +123,7 @@ impl Pace {
     /// Sleeps before the next attempt to write to a full pool.
     ///
     /// # Errors
-    /// `NoSpace` once the pool has been full for `so_long`, or if the IO deadline is near.
+    /// `NoSpace` once the pool has been full for `period`, or if the IO deadline is near.
     pub(super) async fn wait_for_room(&mut self, so_long: Duration) -> Result<(), IoError> {
         self.started.get_or_insert_with(Instant::now);
         let left = so_long.saturating_sub(self.full.get_or_insert_with(Instant::now).elapsed());
@@ -150,7 +151,7 @@ impl Pace {
     ) -> Result<(), IoError> {
         let started = *self.started.get_or_insert_with(Instant::now);
         if started.elapsed() >= self.allowed {
-            return Err(IoError::Failed(format!("not done within {:?}: {why}", self.allowed)));
+            return Err(IoError::Failed(format!("IO timed out after {}: {why}", format_duration(self.allowed))));
         }
         tokio::select! {
             () = tokio::time::sleep(pause) => {}

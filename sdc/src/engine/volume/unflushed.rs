@@ -146,7 +146,9 @@ impl Volume {
         }
         let same = held(&self.unflushed.owing).acknowledge(pg, memory);
         if !same {
-            self.lost(&format!("placement group {pg} has another memory, {memory}, than writes before had"));
+            self.lost(&format!(
+                "placement group {pg} may have lost its write cache (its volatility id changed to {memory})"
+            ));
         }
         Ok(())
     }
@@ -159,12 +161,14 @@ impl Volume {
         // Read the dirty PGs before checking the session: `lost` cancels the session first and then clears them.
         let owed = held(&self.unflushed.owing).all();
         if session.is_cancelled() {
-            return Err(IoError::Failed("writes that were not flushed were lost; open the export anew".to_owned()));
+            return Err(IoError::Failed("unflushed writes may have been lost; reconnect to the export".to_owned()));
         }
         let unknown = held(&self.unflushed.unknown).clone();
         if let Some(why) = unknown {
             self.lost(&why);
-            return Err(IoError::Failed(format!("it is not known what was written before the restart: {why}")));
+            return Err(IoError::Failed(format!(
+                "cannot tell which writes were unflushed before the client restarted: {why}"
+            )));
         }
         let flushes = stream::iter(owed).map(|(pg, owed)| self.flush_group(pg, owed)).buffer_unordered(PARTS_AT_ONCE);
         flushes.try_for_each(|()| future::ready(Ok(()))).await?;
@@ -177,7 +181,9 @@ impl Volume {
         let session = self.session(&CancellationToken::new());
         match self.flush(&session).await {
             Ok(()) => self.engine.marks.remove(self.id),
-            Err(error) => warn!(volume = self.spec().name, %error, "acknowledged writes may not be durable yet"),
+            Err(error) => {
+                warn!(volume = self.spec().name, %error, "final flush failed; acknowledged writes may not be durable")
+            }
         }
     }
 
@@ -194,7 +200,7 @@ impl Volume {
                 held(&self.unflushed.owing).flushed(pg, owed);
                 Ok(())
             }
-            Ok(_other) => Err(IoError::Failed("a flush was answered as something else".to_owned())),
+            Ok(_other) => Err(IoError::Failed("unexpected reply to a flush".to_owned())),
             Err(IoError::LostMemory(why)) => {
                 self.lost(&format!("placement group {pg}: {why}"));
                 Err(IoError::LostMemory(why))
@@ -206,7 +212,7 @@ impl Volume {
     /// Handles a possible loss of acknowledged writes (S14): closes the export's connections and resets the dirty PGs.
     fn lost(&self, why: &str) {
         let session = held(&self.unflushed.session).take();
-        error!(volume = self.spec().name, why, "writes that were not flushed may be lost; the export is closed");
+        error!(volume = self.spec().name, why, "unflushed writes may be lost; closing the export's connections");
         if let Some(session) = session {
             session.cancel();
         }
@@ -238,7 +244,7 @@ impl Volume {
         let _one_at_a_time = self.unflushed.saving.lock().await;
         held(&self.unflushed.wanted).retain(|pg, memory| !stale(pg, memory));
         if let Err(error) = self.save_marks().await {
-            warn!(volume = self.spec().name, %error, "old marks stay");
+            warn!(volume = self.spec().name, %error, "cannot remove outdated unflushed-write marks");
         }
     }
 
@@ -251,7 +257,7 @@ impl Volume {
         let saved = tokio::task::spawn_blocking(move || marks.save(volume, &groups)).await;
         saved
             .map_err(|_ended| IoError::ShuttingDown)?
-            .map_err(|why| IoError::Failed(format!("cannot note what is not durable yet: {why}")))?;
+            .map_err(|why| IoError::Failed(format!("cannot save the unflushed-write marks: {why}")))?;
         *held(&self.unflushed.marked) = wanted;
         Ok(())
     }

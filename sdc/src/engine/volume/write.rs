@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pflex_common::display::format_duration;
 use pflex_proto::data::{Checksums, WriteKind};
 use pflex_proto::ids::OperationId;
 use pflex_proto::token::Rights;
@@ -59,7 +60,8 @@ impl LedgerPlace {
         // Only the timeout can fail: the sender lives as long as this ticket's ledger entry.
         if tokio::time::timeout(allowed, turn).await.is_err() {
             return Err(IoError::Failed(format!(
-                "not done within {allowed:?}: an earlier write of the same bytes may still be executed"
+                "IO timed out after {}: blocked by an earlier write of the same bytes that may still execute",
+                format_duration(allowed)
             )));
         }
         ticket.first = ticket.volume.ledger.go_on(parts, &ticket.volume.engine.operations);
@@ -167,7 +169,7 @@ impl PartOfWrite {
             }
             Answer::Written(_) => Ok(()),
             Answer::Read(_) | Answer::Allocation(_) | Answer::Zeros(_) | Answer::Flushed(_) | Answer::Done => {
-                Err(IoError::Failed("a write was answered as something else".to_owned()))
+                Err(IoError::Failed("unexpected reply to a write".to_owned()))
             }
         }
     }
@@ -245,7 +247,7 @@ async fn fence(
             Request { auth: Arc::clone(&volume.auth), part, epoch, operation: Operation::Fence, own_token: None };
         match volume.engine.link(device).send(request).await {
             Ok(_done) => break,
-            Err(error) => debug!(%device, %error, "not fenced yet"),
+            Err(error) => debug!(%device, %error, "cannot fence the abandoned write yet; retrying"),
         }
         tokio::time::sleep(FENCE_PAUSE).await;
     }

@@ -94,7 +94,7 @@ impl Zeros {
                     reply.iter().for_each(|nth| zeros.note(ChunkIndex(from.0 + u64::from(nth))));
                 }
                 // Ignore the failure: these chunks are written, and the writes report any lasting error.
-                other => debug!(volume = %volume.id, ?other, "it is not known which chunks are zeros"),
+                other => debug!(volume = %volume.id, ?other, "cannot query which chunks are already zeros"),
             }
         }
         zeros

@@ -154,7 +154,7 @@ impl Handshake {
             option::STARTTLS if data.is_empty() => return self.start_tls(output),
             option::STARTTLS | option::ABORT => {}
             other if self.tls == Tls::Forced => {
-                refuse(output, other, rep::ERR_TLS_REQD, "this server speaks TLS only; begin with STARTTLS");
+                refuse(output, other, rep::ERR_TLS_REQD, "this server requires TLS; send STARTTLS first");
                 return None;
             }
             _any => {}
@@ -179,7 +179,7 @@ impl Handshake {
                 }
             },
             option::STRUCTURED_REPLY if data.is_empty() && self.mode == Mode::Extended => {
-                refuse(output, kind, rep::ERR_EXT_HEADER_REQD, "extended headers were agreed on already");
+                refuse(output, kind, rep::ERR_EXT_HEADER_REQD, "extended headers are already negotiated");
                 None
             }
             option::STRUCTURED_REPLY | option::EXTENDED_HEADERS if data.is_empty() => {
@@ -194,7 +194,7 @@ impl Handshake {
                 }
                 // LIST_META_CONTEXT is allowed without structured replies: it is harmless, and other servers allow it.
                 if self.mode == Mode::Simple && kind == option::SET_META_CONTEXT {
-                    refuse(output, kind, rep::ERR_INVALID, "structured replies or extended headers come first");
+                    refuse(output, kind, rep::ERR_INVALID, "negotiate structured replies or extended headers first");
                     return None;
                 }
                 let request = meta::parse(kind, data);
@@ -204,7 +204,7 @@ impl Handshake {
                 request.map(Event::Meta)
             }
             option::LIST | option::STRUCTURED_REPLY | option::EXTENDED_HEADERS | option::STARTTLS => {
-                refuse(output, kind, rep::ERR_INVALID, "this option has no data");
+                refuse(output, kind, rep::ERR_INVALID, "this option takes no data");
                 None
             }
             unknown => {
@@ -218,7 +218,7 @@ impl Handshake {
     fn start_tls(&mut self, output: &mut BytesMut) -> Option<Event> {
         match self.tls {
             Tls::No => refuse(output, option::STARTTLS, rep::ERR_UNSUP, "TLS is not configured"),
-            Tls::Begun => refuse(output, option::STARTTLS, rep::ERR_INVALID, "TLS has begun already"),
+            Tls::Begun => refuse(output, option::STARTTLS, rep::ERR_INVALID, "TLS is already active"),
             Tls::Forced => {
                 reply(output, option::STARTTLS, rep::ACK, &[]);
                 (self.tls, self.mode, self.chosen) = (Tls::Begun, Mode::Simple, None);
@@ -245,7 +245,7 @@ impl Handshake {
         }
         let (Some(option), Some(length)) = (peek_u32(input, 8), peek_u32(input, 12)) else { return Ok(None) };
         if length > MAXIMUM_OPTION_LENGTH {
-            refuse(output, option, rep::ERR_TOO_BIG, "no option is that long");
+            refuse(output, option, rep::ERR_TOO_BIG, "the option is too long");
             if length > MAXIMUM_SKIPPED_OPTION || option == option::EXPORT_NAME {
                 return Err(Violation::OptionLength { option, length });
             }

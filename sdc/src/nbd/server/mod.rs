@@ -121,7 +121,7 @@ impl Accept for TcpPort {
             if !self.own_user_only || Peer::new(Some(peer), stream.local_addr().ok()).is_our_own() {
                 break (stream, peer);
             }
-            warn!(%peer, "NBD connection refused: another user's; `nbd_own_user_only` says whom this port serves");
+            warn!(%peer, "NBD connection refused: it comes from another user, and `nbd_own_user_only` is set");
         };
         // These calls fail only on a closed connection, which the connection's task will notice.
         let _ = stream.set_nodelay(true);
@@ -192,7 +192,7 @@ impl<E: Exports> NbdServer<E> {
         }
         let drained = async { while connections.join_next().await.is_some() {} };
         if tokio::time::timeout(self.limits.drain_timeout, drained).await.is_err() {
-            warn!("NBD requests were still running at the end of the drain time");
+            warn!("NBD requests were still running when the shutdown timeout expired");
         }
     }
 
@@ -201,7 +201,7 @@ impl<E: Exports> NbdServer<E> {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         if self.places.available_permits() == 0 {
-            warn!(peer, limit = self.limits.max_connections, "NBD connection refused: too many");
+            warn!(peer, limit = self.limits.max_connections, "NBD connection refused: the connection limit is reached");
             return;
         }
         let (handshake, places) = (self.handshakes.enter(), Arc::clone(&self.places));

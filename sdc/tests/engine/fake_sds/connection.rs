@@ -1,4 +1,4 @@
-//! One connection of a client to a fake SDS: what each request must be is asserted, and faults are thrown here.
+//! One client connection to a fake SDS: asserts that each request is valid, and injects the configured faults.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use super::{POOL, Shared, refusal};
 
-/// What is sent back.
+/// A reply frame.
 struct Answer {
     kind: FrameKind,
     request_id: u64,
@@ -36,7 +36,7 @@ impl Answer {
     }
 }
 
-/// A session as the fake keeps it.
+/// The server-side state of a session.
 struct Session {
     volume: VolumeId,
     token: TokenId,
@@ -45,9 +45,9 @@ struct Session {
     sequence: u64,
 }
 
-/// Serves a connection until it ends or a fault ends it.
+/// Serves a connection until the client closes it or an injected fault breaks it.
 pub(super) async fn serve(stream: TcpStream, device: DeviceId, shared: Arc<Mutex<Shared>>) {
-    // As a real one: many small answers would wait 40 ms each.
+    // Disable Nagle's algorithm, as a real SDS does: small replies would otherwise wait 40 ms each.
     stream.set_nodelay(true).unwrap();
     let (from, mut to) = stream.into_split();
     let (answers, mut outgoing) = mpsc::unbounded_channel::<Answer>();
@@ -79,7 +79,7 @@ pub(super) async fn serve(stream: TcpStream, device: DeviceId, shared: Arc<Mutex
     }
 }
 
-/// Handles one frame; whether the connection goes on.
+/// Handles one frame. Returns whether the connection stays open.
 fn request(
     frame: &Frame,
     device: DeviceId,
@@ -173,7 +173,7 @@ fn io(
     assert!(io.volume == session.volume && io.range_is_valid());
     session.sequence = io.session_sequence;
     let (generation, token) = (session.generation, session.token);
-    // The body of a question is that of a read.
+    // An allocation request has the same body as a read.
     let asks = frame.header.kind == FrameKind::Allocation;
     if let Some(write) = &write {
         let expected = if write.kind == WriteKind::Data { io.length as usize } else { 0 };
@@ -250,7 +250,8 @@ fn flush(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut Ha
     Answer::new(FrameKind::FlushReply, id, &FlushReply { volatility }, Bytes::new())
 }
 
-/// A request is of a session of its connection, and newer than those before.
+/// Asserts that a request belongs to a session of this connection and has a higher sequence number than all earlier
+/// ones.
 fn admitted(frame: &Frame, io: &IoHeader, sessions: &mut HashMap<SessionId, Session>) -> Generation {
     let session = sessions.get_mut(&io.session).expect("a session of this connection");
     assert!(frame.opens(&session.key), "the MAC is the session's");

@@ -1,10 +1,10 @@
-//! A small cluster of fake SDSs on real sockets: one shared store, one configuration, and faults on demand.
+//! A small cluster of fake SDSs on real sockets, with one shared store, one configuration, and fault injection.
 //!
-//! The store stands for copies that are always in sync; what is faithful is all that a client can observe: greetings,
-//! sessions with generations, tokens, MACs, sequences, epochs, operation ids, and requests that are held for a while and
-//! executed later, unless a newer session or epoch has come between (S7, S9).
+//! The store stands for replicas that are always in sync. Everything that a client can observe is modelled faithfully:
+//! handshakes, sessions with generations, tokens, MACs, sequence numbers, epochs, operation ids, and delayed requests
+//! that execute later unless a newer session or epoch has fenced them (S7, S9).
 //!
-//! What the devices share is here; `connection` reads a client's requests and answers them.
+//! This module has the shared state; `connection` reads a client's requests and answers them.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
 mod connection;
@@ -27,70 +27,70 @@ use rand_chacha::ChaCha8Rng;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// Placement groups of the only pool.
+/// The initial PG count of the only pool.
 pub(crate) const PG_COUNT: u32 = 4;
 pub(crate) const POOL: PoolId = PoolId(1);
 
-/// What goes wrong, each in permille of the requests.
+/// The faults to inject. Numbers are probabilities per thousand requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Faults {
     /// The connection breaks before the request is executed.
     pub(crate) break_before: u32,
-    /// It breaks after.
+    /// The connection breaks after the request is executed.
     pub(crate) break_after: u32,
-    /// The request is held for up to 40 ms, then executed if it still may.
+    /// The request is delayed by up to 40 ms, then executed unless it was fenced.
     pub(crate) hold: u32,
-    /// It is held likewise and never answered.
+    /// Like `hold`, but the request is never answered.
     pub(crate) mute: u32,
-    /// It is refused for now.
+    /// The request is refused with a transient error.
     pub(crate) refuse: u32,
-    /// The pool has no room for it.
+    /// The write is refused because the pool is full.
     pub(crate) full: u32,
-    /// It is executed or not, and the answer is that nobody knows.
+    /// The request may or may not be executed, and the reply says that the outcome is unknown.
     pub(crate) unknown: u32,
-    /// No newer token is taken for a session that is open: this device has not heard of its issuer yet.
+    /// Token renewals of open sessions are refused, as by a device that has not yet heard from the token's issuer.
     pub(crate) behind: bool,
-    /// A read's payload is damaged on the way.
+    /// A read's payload is corrupted in transit.
     pub(crate) damage: u32,
-    /// PLANTED BUG: held requests are executed whatever came between.
+    /// PLANTED BUG: delayed requests are executed even if they were fenced.
     pub(crate) ghosts: bool,
-    /// PLANTED BUG: operation ids are not looked at.
+    /// PLANTED BUG: retried writes are not deduplicated by operation id.
     pub(crate) forgetful: bool,
 }
 
-/// What all fake SDSs share.
+/// The state that all fake SDSs share.
 pub(crate) struct Shared {
     pub(crate) chunks: HashMap<ChunkId, Vec<u8>>,
     pub(crate) configs: HashMap<PgId, PgConfig>,
     pub(crate) pg_count: u32,
-    /// Outcomes by operation id, as S7 keeps them.
+    /// The result of each write by operation id, for deduplication (S7).
     done: BTreeMap<OperationId, Version>,
-    /// Every operation that changed something, to find those that did twice.
+    /// All executed writes, to detect double execution.
     executed: HashSet<OperationId>,
     /// Operations that were executed twice.
     pub(crate) twice: Vec<OperationId>,
-    /// Operations at or above a low-water mark that was sent, that came later than the mark: never.
+    /// The highest low-water mark received. No later write may have a lower operation id.
     pub(crate) highest_low_water: OperationId,
     pub(crate) below_low_water: Vec<OperationId>,
     generations: HashMap<(DeviceId, VolumeId), Generation>,
     pub(crate) secret: Secret,
     /// Tokens below this id have expired.
     pub(crate) oldest_token: TokenId,
-    /// Tokens below this id are for reading only.
+    /// Tokens below this id are read-only.
     pub(crate) writes_since: TokenId,
     pub(crate) faults: Faults,
-    /// Writes of more bytes find no room.
+    /// Larger writes are refused because the pool is full.
     pub(crate) room: u32,
     pub(crate) requests: u64,
-    /// The newest version of the protocol that the devices know.
+    /// The newest data protocol version that the devices support.
     pub(crate) speaks: u16,
-    /// How often somebody asked which chunks are zeros, and was told.
+    /// The number of zeros queries that were answered.
     pub(crate) asked_for_zeros: u64,
-    /// Every write that was executed: what it did, how many bytes, whether it was FUA.
+    /// Every executed write: its kind, its length, and whether it was FUA.
     pub(crate) writes: Vec<(WriteKind, u32, bool)>,
     pub(crate) sessions: u64,
     pub(crate) renewals_refused: u64,
-    /// Every FLUSH that was done: where, and of which memory.
+    /// Every completed FLUSH: its PG and volatility id.
     pub(crate) flushes: Vec<(PgId, VolatilityId)>,
     sequence: u64,
     random: ChaCha8Rng,
@@ -104,7 +104,7 @@ pub(crate) struct FakeCluster {
 }
 
 impl FakeCluster {
-    /// Starts devices 1 to `count`; device 1 is the primary of everything.
+    /// Starts devices 1 to `count`, with device 1 as the primary of all PGs.
     pub(crate) async fn start(count: u32, seed: u64) -> Self {
         let config = |index| PgConfig {
             pg: PgId { pool: POOL, index: PgIndex(index) },
@@ -171,7 +171,7 @@ impl FakeCluster {
         self.devices.insert(device, (endpoint, vec![accepting]));
     }
 
-    /// Kills a device: its listener and all its connections are gone at once.
+    /// Kills a device, closing its listener and all its connections at once.
     pub(crate) async fn kill_device(&mut self, device: DeviceId) {
         let (_, tasks) = self.devices.get_mut(&device).unwrap();
         for task in tasks.drain(..) {
@@ -180,7 +180,7 @@ impl FakeCluster {
         }
     }
 
-    /// Every copy of every group restarts: what was in memory is gone (S14).
+    /// Simulates a restart of all replicas of all PGs, which loses unflushed writes (S14).
     pub(crate) fn lose_memory(&self) {
         for config in self.shared().configs.values_mut() {
             config.epoch = config.epoch.next();
@@ -188,7 +188,7 @@ impl FakeCluster {
         }
     }
 
-    /// Makes another device the primary of everything, without telling the client.
+    /// Sets the primary of all PGs, without notifying the client.
     pub(crate) fn promote(&self, primary: Option<DeviceId>) {
         for config in self.shared().configs.values_mut() {
             config.epoch = config.epoch.next();
@@ -196,7 +196,7 @@ impl FakeCluster {
         }
     }
 
-    /// Each group becomes two (S25), without telling the client.
+    /// Splits each PG in two (S25), without notifying the client.
     pub(crate) fn double(&self) {
         let mut shared = self.shared();
         let count = shared.pg_count;
@@ -209,7 +209,7 @@ impl FakeCluster {
         shared.pg_count = 2 * count;
     }
 
-    /// Makes another device the primary of some groups: from then on epochs differ.
+    /// Sets the primary of the selected PGs, so that epochs differ between PGs.
     pub(crate) fn promote_some(&self, primary: DeviceId, which: impl Fn(PgId) -> bool) {
         for config in self.shared().configs.values_mut().filter(|config| which(config.pg)) {
             config.epoch = config.epoch.next();
@@ -217,19 +217,19 @@ impl FakeCluster {
         }
     }
 
-    /// Where the devices listen.
+    /// Returns the devices' addresses.
     pub(crate) fn endpoints(&self) -> Vec<(DeviceId, (SdsId, Endpoint))> {
         self.devices.iter().map(|(device, (endpoint, _))| (*device, (SdsId(device.get()), endpoint.clone()))).collect()
     }
 
-    /// Tells the client.
+    /// Publishes the current configurations and addresses to the client's routing table.
     pub(crate) fn publish(&self) {
         self.routes.replace(self.shared().configs.values(), self.endpoints());
     }
 }
 
 impl Shared {
-    /// A token for all of a volume that never expires, and its key.
+    /// Returns a token that covers the whole volume and never expires, and its key.
     pub(crate) fn token(
         &self,
         (cluster, sdc, process): (ClusterId, SdcId, ProcessId),
@@ -258,7 +258,7 @@ impl Shared {
         permille > 0 && self.random.random_range(0..1000) < permille
     }
 
-    /// Whether a request may be ordered here and now, and if not, why.
+    /// Checks that this device may order the request now; otherwise returns the refusal.
     fn may_order(&self, device: DeviceId, io: &IoHeader, generation: &Generation) -> Result<(), Refusal> {
         let is_flush = io.length == 0;
         if !is_flush && pg_of(io.chunk.vtree, io.chunk.index, self.pg_count) != io.pg.index {
@@ -277,7 +277,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Whether a write is refused because the pool is full. One that was executed is answered all the same.
+    /// Whether a write is refused because the pool is full. A retry of an executed write is never refused.
     fn is_full_for(&mut self, request: &WriteRequest) -> bool {
         let full = request.io.length > self.room || self.luck(self.faults.full);
         full && request.kind == WriteKind::Data && !self.done.contains_key(&request.operation)

@@ -41,7 +41,8 @@ fn path(data_dir: &Path) -> PathBuf {
 /// Returns the newest map in the file; `None` if there is no file.
 fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
     let Some(content) = durable::read_if_exists(path).map_err(io::Error::other)? else { return Ok(None) };
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "it is damaged, or of a newer release");
+    let damaged =
+        || io::Error::new(io::ErrorKind::InvalidData, "the catalog is damaged or was written by a newer release");
     let mut rest = content.strip_prefix(HEADER).ok_or_else(damaged)?;
     let mut records = std::iter::from_fn(|| next_record(&mut rest));
     let full = pb::ClusterMap::decode(records.next().ok_or_else(damaged)?)?;

@@ -66,7 +66,7 @@ async fn load(config: &SdsConfig) -> Option<(u64, Vec<u8>)> {
     let reading = tokio::task::spawn_blocking(move || match super::read(&path) {
         Ok(map) => map.map(|map| (map.revision.0, map.to_full().encode_to_vec())),
         Err(error) => {
-            tracing::error!(path = %path.display(), %error, "cannot read the catalog; those of other servers are used");
+            tracing::error!(path = %path.display(), %error, "cannot read the catalog; other servers must supply it");
             None
         }
     });

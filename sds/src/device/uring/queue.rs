@@ -62,7 +62,7 @@ impl Queue {
         let entry = entry.offset(*file_offset).build();
         // SAFETY: the buffer's bytes are on the heap, where they stay when the slab grows. See the module's invariant.
         let pushed = unsafe { self.ring.get_mut().submission().push(&entry.user_data(key as u64)) };
-        pushed.expect("the owner has asked for room");
+        pushed.expect("the caller has checked for a free slot");
     }
 
     /// Hands the queued reads to the kernel; returns whether it took them all. The others stay queued.

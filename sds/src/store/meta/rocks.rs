@@ -128,7 +128,8 @@ fn write(db: &DB, mark: &Mark, device: DeviceUuid, batch: Batch) -> Result<(), M
     // lower bound.
     let sequence = db.latest_sequence_number() + writes.len() as u64;
     db.write_opt(writes, &options).map_err(failed)?;
-    mark.advance(sequence).map_err(|error| MetaError { message: format!("cannot note how far it was synced: {error}") })
+    mark.advance(sequence)
+        .map_err(|error| MetaError { message: format!("cannot record the WAL sync position: {error}") })
 }
 
 fn family(db: &DB, table: Table) -> Result<&rocksdb::ColumnFamily, MetaError> {

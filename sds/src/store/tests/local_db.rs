@@ -128,5 +128,5 @@ fn a_flipped_record_type_ends_the_start_and_not_the_server() {
         fs::write(copy.path().join(file.file_name()), bytes).unwrap();
     }
     let error = LocalDb::open(copy.path(), &[]).map(drop).unwrap_err();
-    assert!(error.message.contains("has a record of an impossible type"), "{error}");
+    assert!(error.message.contains("has a record of an invalid type"), "{error}");
 }

@@ -43,7 +43,7 @@ fn a_device_that_is_older_than_its_local_database_is_refused() {
     for carried in [false, true] {
         let [earlier, now] = earlier_and_now(carried);
         let why = refusal(&earlier.0, &now.1);
-        assert!(why.contains("ends with group 1, and sds_local.db knows that group 2 was written"), "{why}");
+        assert!(why.contains("ends at group 1, but sds_local.db recorded group 2"), "{why}");
         for (device, meta) in [earlier, now] {
             Store::open(device, meta, CONFIG).expect("together they are what they were");
         }
@@ -54,7 +54,7 @@ fn a_device_that_is_older_than_its_local_database_is_refused() {
 fn a_local_database_that_is_older_than_its_device_is_refused() {
     let [earlier, now] = earlier_and_now(false);
     let why = refusal(&now.0, &earlier.1);
-    assert!(why.contains("ends with batch 1 of this device, and the device's journal knows that batch 2"), "{why}");
+    assert!(why.contains("ends at batch 1 for this device, but the journal recorded batch 2"), "{why}");
 }
 
 #[test]

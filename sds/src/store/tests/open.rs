@@ -105,7 +105,7 @@ fn a_registered_device_without_its_local_database_is_refused_untouched_and_serve
     let elsewhere = MemoryMeta::new();
     for _attempt in 0..2 {
         let why = incomplete(open(&device, &elsewhere));
-        assert!(why.contains("does not know device 12") && why.contains("mounted"), "{why}");
+        assert!(why.contains("has no record of device 12") && why.contains("mounted"), "{why}");
     }
     assert_eq!(superblock_bytes(&device), before);
     assert!(elsewhere.rows(FORMAT.uuid, Table::Devices).unwrap().is_empty(), "nothing is noted in the wrong one");
@@ -128,7 +128,7 @@ fn an_incomplete_device_that_may_be_emptied_begins_anew() {
     drop(store);
     // The old database returns. Its generation is stale, so it must be rejected.
     let why = incomplete(open(&device, &meta));
-    assert!(why.contains("knows generation 1 of device 12 and the device has 2"), "{why}");
+    assert!(why.contains("has generation 1 of device 12, but the device has 2"), "{why}");
     let (store, report) = Store::open(device, meta, EMPTYING).unwrap();
     assert!(report.emptied);
     assert_eq!((store.chunk(chunk(0)), report.superblock.generation), (None, 3));
@@ -140,7 +140,7 @@ fn files_of_an_earlier_life_are_refused_however_often_they_are_tried() {
     let known = StoreConfig { registered: Incarnation(2), ..CONFIG };
     for _attempt in 0..3 {
         let why = incomplete(Store::open(device.clone(), meta.clone(), known));
-        assert!(why.contains("of its life 1, and device 12 has registered with life 2"), "{why}");
+        assert!(why.contains("from incarnation 1, but device 12 last registered incarnation 2"), "{why}");
     }
     let emptying = StoreConfig { registered: Incarnation(2), ..EMPTYING };
     let (_, report) = Store::open(device.clone(), meta.clone(), emptying).unwrap();
@@ -246,7 +246,7 @@ fn files_that_are_behind_what_the_mdm_has_heard_are_refused_untouched() {
     let (device, meta) = older;
     let before = superblock_bytes(&device);
     let why = incomplete(Store::open(device.clone(), meta.clone(), heard));
-    assert!(why.contains("files are older"), "{why}");
+    assert!(why.contains("files are outdated") && why.contains("the MDM recorded group"), "{why}");
     assert!(superblock_bytes(&device) == before, "untouched");
 
     let as_it_is = StoreConfig { registered: Incarnation(40), if_incomplete: IfIncomplete::GoOn, ..heard };

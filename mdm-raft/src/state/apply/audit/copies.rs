@@ -28,17 +28,25 @@ impl State {
         }
         let copies = |devices: BTreeSet<DeviceId>| {
             let list = devices.iter().map(ToString::to_string).collect::<Vec<String>>().join(", ");
-            if devices.len() == 1 { format!("copies on device {list}") } else { format!("copies on devices {list}") }
+            if devices.len() == 1 {
+                format!("replicas on device {list}")
+            } else {
+                format!("replicas on devices {list}")
+            }
         };
         let from = match moved.is_empty() {
             true => String::new(),
-            false => format!(", instead of {}", copies(moved)),
+            false => format!(", replacing {}", copies(moved)),
         };
         match (left.is_empty(), joined.is_empty()) {
-            (true, true) => "as a primary changed the placement groups it serves".to_owned(),
-            (false, true) => format!("as a primary dropped {}", copies(left)),
-            (true, false) => format!("as a primary took in synced {}{from}", copies(joined)),
-            (false, false) => format!("as a primary dropped {} and took in {}{from}", copies(left), copies(joined)),
+            (true, true) => "as primary, reconfigured its placement groups".to_owned(),
+            (false, true) => format!("as primary, marked {} out of sync", copies(left)),
+            (true, false) => format!("as primary, finished resyncing {}{from}", copies(joined)),
+            (false, false) => format!(
+                "as primary, marked {} out of sync and finished resyncing {}{from}",
+                copies(left),
+                copies(joined)
+            ),
         }
     }
 
@@ -57,8 +65,8 @@ impl State {
         }
         (copies > 0).then(|| {
             format!(
-                "acknowledged writes are missing in {} on {}: its files are older than they must be, as after a restored \
-                 snapshot or disk; it leads nothing, and the other copies fill it again",
+                "acknowledged writes are missing in {} on {}: its files were rolled back, for example by a VM \
+                     snapshot or a restored disk; it is resynced from the other replicas",
                 counted_copies(copies),
                 self.device_labels(&devices)
             )
@@ -79,9 +87,9 @@ impl State {
         if unheard.is_empty() {
             return String::new();
         }
-        let name = |id: SdsId| self.sds(id).map_or_else(|| format!("sds #{id}"), |sds| sds.name.clone());
+        let name = |id: SdsId| self.sds(id).map_or_else(|| format!("server #{id}"), |sds| sds.name.clone());
         let unheard = unheard.into_iter().map(name).collect::<Vec<_>>().join(", ");
-        format!(": {} does not hear {unheard}", name(SdsId(reconfigure.sds_id)))
+        format!(": {} cannot reach {unheard}", name(SdsId(reconfigure.sds_id)))
     }
 
     /// Describes the source and target devices of all replicas that the command reassigned, in one sentence.
@@ -98,8 +106,8 @@ impl State {
         }
         let list = |devices: &BTreeSet<DeviceId>| self.device_labels(devices);
         let copies =
-            if copies == 1 { "1 copy gets a new home".to_owned() } else { format!("{copies} copies get new homes") };
-        format!("{copies}: from {} to {}", list(&left), list(&came))
+            if copies == 1 { "rebuilding 1 replica".to_owned() } else { format!("rebuilding {copies} replicas") };
+        format!("{copies} elsewhere: from {} to {}", list(&left), list(&came))
     }
 
     /// Describes which devices had no space for replicas, and what happened to those replicas.
@@ -111,17 +119,17 @@ impl State {
             off += u32::from(before.leaving.is_some() && now.leaving.is_none());
             elsewhere.extend(now.replicas.iter().copied().filter(|device| !before.replicas.contains(device)));
         }
-        let mut what = format!("no room on {} for copies that were to be filled there", self.device_labels(&full));
+        let mut what = format!("no space on {} for replicas that were resyncing there", self.device_labels(&full));
         match off {
             0 => {}
-            1 => what.push_str(": 1 move is called off"),
-            off => what.push_str(&format!(": {off} moves are called off")),
+            1 => what.push_str(": 1 move was cancelled"),
+            off => what.push_str(&format!(": {off} moves were cancelled")),
         }
         if !elsewhere.is_empty() {
-            what.push_str(&format!(": new homes on {}", self.device_labels(&elsewhere)));
+            what.push_str(&format!(": reassigned to {}", self.device_labels(&elsewhere)));
         }
         if off == 0 && elsewhere.is_empty() {
-            what.push_str(", and nobody else may have them: they stay incomplete until there is room");
+            what.push_str(", and no other device can take them: they stay out of sync until space is freed");
         }
         what
     }
@@ -131,21 +139,25 @@ impl State {
         let begun = self.pgs.changes().filter_map(|(.., now)| Some((now?.leaving?, now?.newcomer()?)));
         let begun: Vec<(DeviceId, DeviceId)> = begun.collect();
         if begun.is_empty() {
-            return format!("nothing more is to move for {why}");
+            return format!("no more replicas to move for {why}");
         }
         let list = |devices: BTreeSet<DeviceId>| self.device_labels(&devices);
         let (from, to) = (begun.iter().map(|step| step.0).collect(), begun.iter().map(|step| step.1).collect());
         let copies = u32::try_from(begun.len()).unwrap_or(u32::MAX);
-        let begin = if copies == 1 { "begins" } else { "begin" };
-        format!("{} {begin} to move for {why}: from {} to {}", counted_copies(copies), list(from), list(to))
+
+        format!("started moving {} for {why}: from {} to {}", counted_copies(copies), list(from), list(to))
     }
 
     /// Describes which devices received primary roles, and why.
     pub(in crate::state::apply) fn leads_moved(&self, into_reach: bool) -> String {
-        let led = self.pgs.changes().filter_map(|(.., now)| now?.config.primary);
-        let to: BTreeSet<DeviceId> = led.collect();
-        let why = if into_reach { "leads leave servers that clients do not reach" } else { "leads even out" };
-        format!("{why}, to {}", self.device_labels(&to))
+        let primaries: Vec<DeviceId> = self.pgs.changes().filter_map(|(.., now)| now?.config.primary).collect();
+        let moved =
+            if primaries.len() == 1 { "1 primary".to_owned() } else { format!("{} primaries", primaries.len()) };
+        let to = self.device_labels(&primaries.into_iter().collect());
+        match into_reach {
+            true => format!("moved {moved} off servers that clients cannot reach, to {to}"),
+            false => format!("rebalanced {moved} to {to}"),
+        }
     }
 
     /// Describes the PG splits that the command made. Returns `None` if there were none.
@@ -153,7 +165,7 @@ impl State {
         let doubled = self.pools.changes().filter_map(|(_, before, now)| Some((before?, now?)));
         let doubled = doubled.filter(|(before, now)| before.pg_count < now.pg_count);
         let words = doubled.map(|(before, now)| {
-            format!("the placement groups of pool {} doubled, from {} to {}", now.name, before.pg_count, now.pg_count)
+            format!("the placement groups of pool {} were split from {} to {}", now.name, before.pg_count, now.pg_count)
         });
         let words = words.collect::<Vec<_>>().join(", ");
         (!words.is_empty()).then_some(words)
@@ -169,7 +181,7 @@ impl State {
             0 => String::new(),
             n => {
                 let shown = gone.iter().take(LISTED_GROUPS).cloned().collect::<Vec<_>>().join(", ");
-                format!("; {n} groups are on devices and not in the backup, and stay closed: {shown}")
+                format!("; {n} placement groups are on devices but not in the backup, and stay unavailable: {shown}")
             }
         }
     }
@@ -177,7 +189,7 @@ impl State {
     /// Lists the devices that were in sync in the changed PGs before this command.
     pub(in crate::state::apply) fn given_up(&self) -> String {
         let before = self.pgs.changes().filter_map(|(_, before, _)| before);
-        let members = before.flat_map(|pg| &pg.config.in_sync).map(|member| self.device_label(member.device));
+        let members = before.flat_map(|pg| &pg.config.in_sync).map(|member| self.device_phrase(member.device));
         members.collect::<Vec<_>>().join(", ")
     }
 }

@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{DeviceId, LogTime, SdcId, SdsId};
 
 use super::LISTED;
-use crate::{command::proto, state::State};
+use crate::{
+    command::proto,
+    state::{State, why::time_left},
+};
 
 impl State {
     pub(in crate::state::apply) fn group_label(&self, pool: &str, index: u32) -> String {
@@ -13,18 +16,31 @@ impl State {
     }
 
     pub(in crate::state::apply) fn device_labels(&self, devices: &BTreeSet<DeviceId>) -> String {
-        let mut said: Vec<String> = devices.iter().take(LISTED).map(|id| self.device_label(*id)).collect();
+        let mut said: Vec<String> = devices.iter().take(LISTED).map(|id| self.device_phrase(*id)).collect();
         if devices.len() > LISTED {
             said.push(format!("{} more", devices.len() - LISTED));
         }
         said.join(", ")
     }
 
+    /// Names a device in a sentence.
+    pub(in crate::state) fn device_phrase(&self, id: DeviceId) -> String {
+        let server = self.device(id).map(|device| format!(" on {}", self.server_phrase(device.sds)));
+        format!("device {id}{}", server.unwrap_or_default())
+    }
+
+    /// Names a server in a sentence.
+    pub(in crate::state) fn server_phrase(&self, id: SdsId) -> String {
+        self.sds(id).map_or_else(|| format!("server #{id}"), |sds| format!("server {}", sds.name))
+    }
+
+    /// Names a device as the object of an event. Stored events are looked up by this text.
     pub(in crate::state::apply) fn device_label(&self, id: DeviceId) -> String {
         let sds = self.device(id).map(|device| format!(" of {}", self.sds_label(device.sds)));
         format!("device {id}{}", sds.unwrap_or_default())
     }
 
+    /// Names a server as the object of an event. Stored events are looked up by this text.
     pub(in crate::state) fn sds_label(&self, id: SdsId) -> String {
         self.sds(id).map_or_else(|| format!("sds #{id}"), |sds| format!("sds {}", sds.name))
     }
@@ -47,7 +63,7 @@ impl State {
 }
 
 pub(in crate::state::apply) fn counted_copies(copies: u32) -> String {
-    if copies == 1 { "1 copy".to_owned() } else { format!("{copies} copies") }
+    if copies == 1 { "1 replica".to_owned() } else { format!("{copies} replicas") }
 }
 
 /// Formats a count with its noun: `1 device`, `2 devices`.
@@ -66,6 +82,6 @@ pub(in crate::state::apply) const fn kind_word(kind: proto::Kind) -> &'static st
 }
 
 pub(in crate::state::apply) fn kept_out_words(losses: u32, now: LogTime, until: LogTime) -> String {
-    let wait = until.get().saturating_sub(now.get()).div_ceil(1_000);
-    format!("; lost {losses} times within an hour, so it is taken back in {wait} s at the earliest")
+    let wait = time_left(now, until);
+    format!("; it failed {losses} times within an hour, so its readmission is delayed by {wait}")
 }

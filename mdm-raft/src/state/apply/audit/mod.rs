@@ -115,9 +115,9 @@ impl State {
         let (degraded, unavailable) = (count(PgState::Degraded), count(PgState::Unavailable));
         let moved =
             changed.iter().filter(|(before, now)| before.is_some_and(|b| b.config.primary != now.config.primary));
-        let mut parts = vec![format!("{} in a new configuration", counted(changed.len(), "placement group"))];
+        let mut parts = vec![format!("{} reconfigured", counted(changed.len(), "placement group"))];
         for (count, what) in
-            [(moved.count(), "with another primary"), (degraded, "degraded"), (unavailable, "unavailable")]
+            [(moved.count(), "with a new primary"), (degraded, "degraded"), (unavailable, "unavailable")]
         {
             if count > 0 {
                 parts.push(format!("{count} {what}"));

@@ -16,7 +16,8 @@ impl State {
         let too_late = self.reported_too_late(report);
         if !too_late.is_empty() {
             let what = format!(
-                "device {} knows layers that the recovery ended without, so writes may be missing from {}; check those volumes",
+                "device {} reported snapshots after the recovery had ended, so writes may be missing from {}; \
+                     check those volumes",
                 report.device_id,
                 listed(&too_late)
             );
@@ -24,9 +25,9 @@ impl State {
         }
         let what = match self.doubled_words() {
             Some(doubled) => {
-                format!("device {} knows, from after the backup, that {doubled}", report.device_id)
+                format!("device {} reported a change made after the backup: {doubled}", report.device_id)
             }
-            None => format!("device {} has reported what it knew before the restore", report.device_id),
+            None => format!("device {} reported its state from before the restore", report.device_id),
         };
         Deed::new("cluster.report", object.clone(), what).by(object)
     }
@@ -34,13 +35,13 @@ impl State {
     pub(in crate::state::apply) fn end_recovery_deed(&self, end: &proto::EndRecovery) -> Deed {
         let how = match end.without.as_slice() {
             [] => String::new(),
-            names => format!(", without {}: what only they knew or held is lost", names.join(", ")),
+            names => format!(" without {}: data and changes that only they had are lost", names.join(", ")),
         };
         let empty = match self.volumes.values().filter(|volume| volume.data == VolumeData::Missing).count() {
             0 => String::new(),
-            count => format!("; no server has data of {}", counted(count, "volume")),
+            count => format!("; no server has data for {}", counted(count, "volume")),
         };
-        let what = format!("the recovery after a restore is over{how}{}{empty}", self.dropped_reports());
+        let what = format!("recovery from the backup ended{how}{}{empty}", self.dropped_reports());
         let severity = if end.without.is_empty() { Severity::Warning } else { Severity::Critical };
         Deed::new("cluster.end-recovery", "cluster", what).severe(severity)
     }

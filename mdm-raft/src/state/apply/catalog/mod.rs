@@ -83,7 +83,7 @@ impl State {
         let process = validate::process(&object, &part.process_id)?;
         let is_for_this = |it: &&Cluster| it.catalogs.is_some() && it.generation == ClusterGeneration(part.generation);
         let Some(cluster) = self.cluster().filter(is_for_this) else {
-            let what = format!("the cluster takes no catalog for generation {}", part.generation);
+            let what = format!("the cluster does not accept catalogs for generation {}", part.generation);
             return Err(Refusal::new(ErrorCode::Precondition, object, what));
         };
         let (revision, index) = (Revision(part.revision), part.index);
@@ -106,7 +106,7 @@ impl State {
         });
         let received = if continues { self.catalog_parts.len() } else { 0 };
         if is_taken || index as usize > received {
-            let what = "another server is uploading its catalog; start again later";
+            let what = "another server is uploading its catalog; try again later";
             return Err(Refusal::new(ErrorCode::InUse, object, what));
         }
         if !continues {
@@ -147,7 +147,7 @@ impl State {
         let is_ours =
             |it: &Cluster| catalog.cluster_id == it.id.as_bytes() && catalog.cluster_generation < it.generation.0;
         if !self.cluster().is_some_and(is_ours) || catalog.revision != revision.get() {
-            return Err("it is not from this cluster before the restore".to_owned());
+            return Err("it was not written by this cluster before the restore".to_owned());
         }
         let mut trial = self.clone();
         trial.merge_catalog(context, &catalog)?;
@@ -160,7 +160,7 @@ impl State {
             return Ok((what, Severity::Info));
         }
         let names = listed(&too_late);
-        let what = format!("{what}; their pools were in use without it, so writes may be missing from {names}");
+        let what = format!("{what}; it arrived after its pools resumed service, so writes may be missing from {names}");
         Ok((what, Severity::Critical))
     }
 
@@ -228,5 +228,5 @@ fn restores_before(catalog: &pb::ClusterMap) -> Result<u32, String> {
 /// Reserves and returns `wanted` if that name is free, and otherwise a name derived from the id.
 fn claim_name(taken: &mut BTreeSet<String>, wanted: &str, id: impl Into<u64>) -> String {
     let mut names = std::iter::once(wanted.to_owned()).chain((id.into()..).map(|number| format!("restored-{number}")));
-    names.find(|name| taken.insert(name.clone())).expect("there are more numbers than objects")
+    names.find(|name| taken.insert(name.clone())).expect("the sequence of names is unbounded")
 }

@@ -98,7 +98,7 @@ impl State {
             }
             let mut row = before.cloned().unwrap_or_else(|| awaited_device(context, &device));
             if row.uuid != device.uuid {
-                return Err(format!("its device {} is another one than the cluster's", device.id));
+                return Err(format!("its device {} has a different UUID than the cluster's", device.id));
             }
             if row.pool != device.pool {
                 (row.pool, row.draining, row.lent, row.owed) = (device.pool, None, false, false);

@@ -153,10 +153,10 @@ fn snapshots_count_with_their_volume_until_it_is_deleted() {
 fn what_takes_space_away_is_refused_with_both_figures() {
     let mut cluster = three();
     let operations = [
-        (Operation::SetCopies { pool: "p", copies: 3 }, "with 3 copies it has room for 180 MiB"),
-        (Operation::SetSpare { pool: "", percent: 40 }, "with 40 % spare it has room for 180 MiB"),
-        (Operation::Evacuate { sds: "s2", device: DeviceId(0) }, "without sds s2 it has room for 180 MiB"),
-        (Operation::Evacuate { sds: "", device: DeviceId(1) }, "without device 1 it has room for 180 MiB"),
+        (Operation::SetCopies { pool: "p", copies: 3 }, "with 3 copies its capacity would be 180 MiB"),
+        (Operation::SetSpare { pool: "", percent: 40 }, "with 40 % spare its capacity would be 180 MiB"),
+        (Operation::Evacuate { sds: "s2", device: DeviceId(0) }, "without server s2 its capacity would be 180 MiB"),
+        (Operation::Evacuate { sds: "", device: DeviceId(1) }, "without device 1 its capacity would be 180 MiB"),
     ];
     cluster.write("p", 0..180);
     operations.iter().for_each(|(operation, _)| assert_eq!(refusal(&mut cluster, *operation), ""));

@@ -1,0 +1,95 @@
+//! Explains the state of a device.
+
+use std::collections::BTreeMap;
+
+use pflex_proto::ids::{LogTime, Revision};
+
+use super::{Cause, Explanation, by, says, time_left};
+use crate::state::{Outlook, State, model::Device};
+
+impl State {
+    pub(super) fn why_device(&self, device: &Device, now: LogTime) -> Explanation {
+        let mut causes = vec![self.device_cause(device)];
+        causes.extend(self.drain_causes(device, now));
+        if let Some(until) = self.device_kept_out(device.id, self.log_time()).filter(|_| !device.alive) {
+            let losses = device.losses.counts(self.log_time())[1];
+            causes.push(says(format!(
+                "it failed {losses} times within an hour, so its readmission is delayed by another {}",
+                time_left(now, until)
+            )));
+        }
+        if let Some(until) = device.without_room(now) {
+            causes.push(says(format!(
+                "it ran out of space, and receives no replicas for another {}",
+                time_left(now, until)
+            )));
+        }
+        causes.extend(device.slow.as_ref().map(|why| says(format!("it is slow: {why}"))));
+        if let Some(faults) = &device.faults {
+            causes.push(says(format!("disk faults in incarnation {}: {}", faults.incarnation, faults.words())));
+        }
+        let (mut in_sync, mut joining) = (0, 0);
+        let places = device.pool.map(|pool| self.places_of(pool, now));
+        let mut outlooks: BTreeMap<Outlook, u32> = BTreeMap::new();
+        for pg in self.pgs.values().filter(|pg| pg.replicas.contains(&device.id)) {
+            match pg.config.member(device.id) {
+                Some(_) => in_sync += 1,
+                None => joining += 1,
+            }
+            if let Some(outlook) = places.as_ref().and_then(|places| self.outlook(pg, device.id, places)) {
+                *outlooks.entry(outlook).or_default() += 1;
+            }
+        }
+        causes.push(says(format!("it holds {in_sync} in-sync and {joining} out-of-sync replicas")));
+        causes.extend(outlooks.iter().map(|(outlook, copies)| match copies {
+            1 => says(format!("for 1 replica on it: {outlook}")),
+            copies => says(format!("for {copies} replicas on it: {outlook}")),
+        }));
+        causes.extend(self.sds(device.sds).filter(|sds| !sds.alive).map(|sds| self.sds_cause(sds)));
+        let state = if device.alive { "in service" } else { "out of service" };
+        Explanation { object: format!("device {}", device.id), state: state.to_owned(), causes }
+    }
+
+    /// Explains a device's drain and what blocks it.
+    pub(super) fn drain_causes(&self, device: &Device, now: LogTime) -> Vec<Cause> {
+        let Some(since) = device.draining else {
+            let what = "its protected maintenance has ended; it is refilled once it is in service";
+            return device.owed.then(|| says(what.to_owned())).into_iter().collect();
+        };
+        let left = self.copies_on(device.id);
+        let what = match left {
+            0 if device.lent => format!("device {} is empty until the protected maintenance ends", device.id),
+            0 => format!("device {} is drained and empty: it can be removed", device.id),
+            left => format!("device {} is draining: {left} replicas are still to move", device.id),
+        };
+        let mut causes = vec![by(what, since.revision)];
+        let waits = device.pool.filter(|_| left > 0).map(|pool| self.drain_waits_for(pool, &self.places_of(pool, now)));
+        causes.extend(waits.into_iter().flatten().map(says));
+        causes
+    }
+
+    pub(super) fn device_cause(&self, device: &Device) -> Cause {
+        let sds = self.sds(device.sds).map_or_else(|| device.sds.to_string(), |sds| sds.name.clone());
+        if device.alive {
+            return says(format!("device {} ({}) on server {sds} is in service", device.id, device.path));
+        }
+        if let Some(refused) = &device.refused {
+            let told =
+                self.last_event(&format!("device {} of sds {sds}", device.id), &["device.refused", "device.emptied"]);
+            let what = format!(
+                "device {} ({}) on server {sds} is down, refused by its server: {}{}",
+                device.id,
+                device.path,
+                refused.why,
+                self.refusal_outlook(device)
+            );
+            return by(what, told.map_or(Revision(0), |event| event.revision));
+        }
+        let last = self.last_event(&format!("sds {sds}"), &["device.lost", "sds.lost", "component.register"]);
+        let why = last.map(|event| format!("; last event of its server: {}", event.what)).unwrap_or_default();
+        by(
+            format!("device {} ({}) on server {sds} is down{why}", device.id, device.path),
+            last.map_or(Revision(0), |event| event.revision),
+        )
+    }
+}

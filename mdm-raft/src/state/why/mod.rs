@@ -1,0 +1,129 @@
+//! `pflex why`: explains an object's state by the fault, rule or limit behind it, and the command that caused it.
+//!
+//! Everything is derived from rows; nothing is guessed. A cause that no command produced has no revision.
+
+mod cluster;
+mod component;
+mod device;
+mod pg;
+mod pool;
+mod volume;
+
+use pflex_common::display::format_ms;
+use pflex_proto::ids::{DeviceId, LogTime, PgId, PgIndex, PoolId, Revision};
+
+use super::{State, model::Told};
+
+/// One reason.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Cause {
+    /// The cause, as a sentence.
+    pub what: String,
+    /// The revision of the command responsible, if any.
+    pub revision: Option<Revision>,
+}
+
+/// The state of an object and what is behind it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Explanation {
+    /// The object, as `noun name`.
+    pub object: String,
+    /// The object's state, in one or two words. Programs compare this value, so its spelling is fixed.
+    pub state: String,
+    /// The causes, most important first.
+    pub causes: Vec<Cause>,
+}
+
+/// The maximum number of placement groups (PGs) listed individually; the rest are counted.
+const LISTED: usize = 8;
+
+fn says(what: impl Into<String>) -> Cause {
+    Cause { what: what.into(), revision: None }
+}
+
+fn by(what: impl Into<String>, revision: Revision) -> Cause {
+    Cause { what: what.into(), revision: Some(revision).filter(|revision| revision.get() != 0) }
+}
+
+impl State {
+    /// Explains the objects that `words` name: `noun name`, or a name alone, which may fit several.
+    pub fn why(&self, words: &str) -> Vec<Explanation> {
+        self.why_at(words, self.log_time())
+    }
+
+    /// Like `why`, with remaining waits computed from `now`, which may be well after the last command.
+    pub fn why_at(&self, words: &str, now: LogTime) -> Vec<Explanation> {
+        let (noun, name) = match words.trim().split_once(char::is_whitespace) {
+            Some((noun, name)) => (Some(noun), name.trim()),
+            None => (None, words.trim()),
+        };
+        let asks = |kind: &str| noun.is_none_or(|noun| noun == kind);
+        let mut found = Vec::new();
+        if asks("cluster") && name == "cluster" {
+            found.push(self.why_cluster());
+        }
+        if asks("volume") {
+            found.extend(self.volume_by_name(name).map(|volume| self.why_volume(volume, now)));
+        }
+        if asks("pool") {
+            found.extend(self.pool_by_name(name).map(|pool| self.why_pool(pool, now)));
+        }
+        if asks("sds") {
+            found.extend(self.sds_by_name(name).map(|sds| self.why_sds(sds, now)));
+        }
+        if asks("sdc") {
+            found.extend(self.sdc_by_name(name).map(|sdc| self.why_sdc(sdc, now)));
+        }
+        if asks("domain") {
+            found.extend(self.domain_by_name(name).map(|domain| Explanation {
+                object: format!("domain {name}"),
+                state: "in use".to_owned(),
+                causes: self.pools.values().filter(|p| p.domain == domain.id).map(|p| self.pool_cause(p)).collect(),
+            }));
+        }
+        if asks("fault-set") {
+            found.extend(self.fault_set_by_name(name).map(|set| Explanation {
+                object: format!("fault-set {name}"),
+                state: if self.sds_in(set.id).next().is_some() { "in use" } else { "empty" }.to_owned(),
+                causes: self.sds_in(set.id).map(|sds| self.sds_cause(sds)).collect(),
+            }));
+        }
+        if noun == Some("device")
+            && let Some(device) = name.parse().ok().and_then(|id| self.device(DeviceId(id)))
+        {
+            found.push(self.why_device(device, now));
+        }
+        if asks("pg")
+            && let Some(pg) = pg_id(name).and_then(|id| self.pg(id))
+        {
+            found.push(self.why_pg(pg, now));
+        }
+        if asks("mdm") || asks("mgmt") {
+            let named = self.all_nodes().filter(|node| node.name == name && asks(&node.component.kind.to_string()));
+            found.extend(named.map(|node| self.why_component(node.component, &node.name)));
+        }
+        found
+    }
+
+    fn last_event(&self, object: &str, kinds: &[&str]) -> Option<Told<'_>> {
+        let mut told = self.events.values().rev().filter_map(|event| event.told_of(object));
+        told.find(|told| kinds.is_empty() || kinds.contains(&told.kind))
+    }
+
+    /// Returns the object's latest audit event as a cause.
+    fn last_deed(&self, object: &str) -> Option<Cause> {
+        let event = self.last_event(object, &[])?;
+        Some(by(format!("last change: {} ({}), by {}", event.what, event.kind, event.who), event.revision))
+    }
+}
+
+/// Formats the time from `now` to `until`, rounded up to whole seconds.
+pub(super) fn time_left(now: LogTime, until: LogTime) -> String {
+    format_ms(until.get().saturating_sub(now.get()).div_ceil(1_000).saturating_mul(1_000))
+}
+
+/// Parses a PG id of the form `pool.index`.
+fn pg_id(text: &str) -> Option<PgId> {
+    let (pool, index) = text.split_once('.')?;
+    Some(PgId { pool: PoolId(pool.parse().ok()?), index: PgIndex(index.parse().ok()?) })
+}

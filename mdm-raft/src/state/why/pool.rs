@@ -1,0 +1,115 @@
+//! Explains the state of a pool.
+
+use std::collections::BTreeMap;
+
+use pflex_common::size::format_size;
+use pflex_proto::ids::{LogTime, Revision};
+
+use super::{Cause, Explanation, LISTED, by, says};
+use crate::{
+    placement,
+    state::{
+        PgState, State,
+        filling::room_causes,
+        model::{JobKind, Pg, Pool},
+    },
+};
+
+impl State {
+    pub(super) fn why_pool(&self, pool: &Pool, now: LogTime) -> Explanation {
+        let mut causes: Vec<Cause> = room_causes(pool).chain([self.pool_cause(pool)]).collect();
+        for job in JobKind::ALL.into_iter().filter_map(|kind| self.open_job(pool.id, kind)) {
+            let waits = self.job_waits_for(job, now).into_iter().map(|wait| format!(": {wait}"));
+            let what = format!("its {} {} is {}{}", job.kind, job.id, job.state, waits.collect::<String>());
+            causes.push(by(what, job.opened.revision));
+        }
+        if pool.left_alone {
+            causes.push(says(
+                "automatic rebalancing is off because an operator cancelled a rebalance; it resumes with \
+                 `pflex pool rebalance` or when a device is added",
+            ));
+        }
+        causes.extend(self.worst_groups(pool));
+        if let Some(scrub) = &pool.scrub {
+            let how = match scrub.ended {
+                None => "is running".to_owned(),
+                Some(_) => format!(
+                    "compared {} chunks and found {} unreadable blocks, {} replicas that differed despite valid \
+                     checksums and {} chunks not fully readable on any replica",
+                    scrub.found.chunks, scrub.found.bad_blocks, scrub.found.mismatches, scrub.found.unreadable_chunks
+                ),
+            };
+            let moment = scrub.ended.unwrap_or(scrub.started);
+            causes.push(by(format!("scrub {} {how}", scrub.pass), moment.revision));
+        }
+        let usage = self.usage_of(pool);
+        causes.push(says(format!(
+            "over-commit limit is {}; {} are provisioned",
+            format_size(usage.limit().get()),
+            format_size(usage.provisioned.get())
+        )));
+        Explanation { object: format!("pool {}", pool.name), state: self.pool_state(pool).to_owned(), causes }
+    }
+
+    pub(super) fn pool_state(&self, pool: &Pool) -> &'static str {
+        let usage = self.usage_of(pool);
+        if usage.unavailable > 0 {
+            "unavailable"
+        } else if usage.unassigned > 0 {
+            "unplaced"
+        } else if usage.degraded > 0 {
+            "degraded"
+        } else {
+            pool.filling.map_or("ok", |filling| filling.stage.word())
+        }
+    }
+
+    pub(super) fn pool_cause(&self, pool: &Pool) -> Cause {
+        let usage = self.usage_of(pool);
+        let (name, all) = (&pool.name, pool.pg_count);
+        match self.pool_state(pool) {
+            "unavailable" => says(format!(
+                "{} of {all} placement groups of pool {name} are unavailable: no in-sync replica is in service; start \
+                 the servers that are down",
+                usage.unavailable
+            )),
+            "unplaced" => says(self.describe_unplaced(pool)),
+            "degraded" => says(format!(
+                "{} of {all} placement groups of pool {name} are degraded: they have fewer than {} in-sync replicas",
+                usage.degraded, pool.copies
+            )),
+            _ => says(format!("all {all} placement groups of pool {name} have {} in-sync replicas", pool.copies)),
+        }
+    }
+
+    /// Explains why a pool has no PGs yet.
+    pub(in crate::state) fn describe_unplaced(&self, pool: &Pool) -> String {
+        let (name, copies) = (&pool.name, pool.copies);
+        let domains = placement::fault_domains(&self.candidates(pool.id));
+        format!(
+            "pool {name} needs devices in service on {copies} servers (or fault sets) for {copies} copies, and has \
+             them on {domains}"
+        )
+    }
+
+    /// Lists the pool's unhealthy PGs, grouped by the command that last changed them, newest first.
+    pub(super) fn worst_groups(&self, pool: &Pool) -> Vec<Cause> {
+        let mut by_command: BTreeMap<Revision, Vec<&Pg>> = BTreeMap::new();
+        for pg in self.pgs_of(pool.id).filter(|pg| self.pg_state(pg) != PgState::Active) {
+            by_command.entry(pg.since).or_default().push(pg);
+        }
+        let mut causes: Vec<Cause> = by_command
+            .into_iter()
+            .rev()
+            .map(|(revision, groups)| {
+                let ids = groups.iter().take(LISTED).map(|pg| pg.id.to_string()).collect::<Vec<_>>().join(", ");
+                let more = groups.len().saturating_sub(LISTED);
+                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+                let why = self.event(revision).map(|e| format!(": {}: {}", e.object, e.what)).unwrap_or_default();
+                by(format!("PGs {ids}{more} last changed at revision {revision}{why}"), revision)
+            })
+            .collect();
+        causes.truncate(LISTED);
+        causes
+    }
+}

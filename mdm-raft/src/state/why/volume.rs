@@ -1,0 +1,49 @@
+//! Explains the state of a volume.
+
+use pflex_proto::ids::LogTime;
+
+use super::{Cause, Explanation, says};
+use crate::state::{
+    State,
+    filling::room_causes,
+    model::{Volume, VolumeData},
+};
+
+impl State {
+    pub(super) fn why_volume(&self, volume: &Volume, now: LogTime) -> Explanation {
+        let mut causes = Vec::new();
+        let mut state = "ok";
+        match self.pool(volume.pool) {
+            Some(pool) => {
+                state = self.pool_state(pool);
+                causes.push(self.pool_cause(pool));
+                causes.extend(self.worst_groups(pool));
+            }
+            None => causes.push(says("its pool no longer exists")),
+        }
+        causes.splice(0..0, self.pool(volume.pool).into_iter().flat_map(room_causes));
+        let stalls: Vec<Cause> = self
+            .stalls_of(volume)
+            .map(|(sdc, unreached)| says(format!("client {} {}", sdc.name, self.unreached_words(unreached, now))))
+            .collect();
+        if !stalls.is_empty() && state == "ok" {
+            state = "waiting";
+        }
+        causes.splice(0..0, stalls);
+        let mapped: Vec<String> = self
+            .mappings_of(volume.id)
+            .filter_map(|mapping| self.sdc(mapping.sdc).map(|sdc| sdc.name.clone()))
+            .collect();
+        causes.push(match mapped.as_slice() {
+            [] => says("it is not mapped to any client; map it with `pflex volume map`"),
+            names => says(format!("it is mapped to {}{}", names.join(", "), self.writers_words(volume.id))),
+        });
+        if volume.data == VolumeData::Missing {
+            causes.push(says(
+                "no server had data for it after the restore: it was never written, or was deleted after the backup",
+            ));
+        }
+        causes.extend(self.last_deed(&format!("volume {}", volume.name)));
+        Explanation { object: format!("volume {}", volume.name), state: state.to_owned(), causes }
+    }
+}
