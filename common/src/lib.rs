@@ -7,11 +7,12 @@
 //! before sleeping), [`guards`] (warnings shared by all front ends).
 //!
 //! User input and output: [`input`] (sizes, times and dates), [`text_file`] (files as editors save them), [`escape`]
-//! (text for terminals and spreadsheets), [`display`] and [`size`] (durations, states and sizes).
+//! (text for terminals and spreadsheets), [`csv`], [`display`] and [`size`] (durations, states and sizes).
 
 pub mod busy_poll;
 pub mod certificate;
 pub mod clock;
+pub mod csv;
 pub mod display;
 pub mod durable;
 pub mod escape;

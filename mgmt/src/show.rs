@@ -5,7 +5,6 @@
 use pflex_common::display::{format_ms, state_label};
 pub(crate) use pflex_common::{
     clock::{rfc3339 as time, wall_ms as now_ms},
-    escape::csv_cell,
     size::format_size as size,
 };
 

@@ -1,23 +1,14 @@
 //! CSV by RFC 4180: a header of keys, then the raw values. Lists are joined by blanks, absent values are empty.
 
-use pflex_common::escape::csv_cell;
+use pflex_common::csv::{self, LineEnding};
 
 use super::record::{Record, Value};
 use crate::units::format_time;
 
 pub(super) fn render(records: &[Record]) -> String {
     let Some(first) = records.first() else { return String::new() };
-    let mut text = line(first.fields.iter().map(|field| field.key.to_owned()));
-    for record in records {
-        text.push_str(&line(record.fields.iter().map(|field| raw(&field.value))));
-    }
-    text
-}
-
-fn line(cells: impl Iterator<Item = String>) -> String {
-    let mut line = cells.map(|cell| csv_cell(&cell)).collect::<Vec<_>>().join(",");
-    line.push('\n');
-    line
+    let rows = records.iter().map(|record| record.fields.iter().map(|field| raw(&field.value)));
+    csv::render(first.fields.iter().map(|field| field.key), rows, LineEnding::Lf)
 }
 
 fn raw(value: &Value) -> String {

@@ -4,6 +4,7 @@
 use std::cmp::Ordering;
 
 use maud::{Markup, html};
+use pflex_common::csv::{self, LineEnding};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -132,12 +133,8 @@ impl Table {
     }
 
     pub(crate) fn csv(&self) -> String {
-        let mut text = self.columns.iter().map(|(key, _)| *key).collect::<Vec<_>>().join(",") + "\r\n";
-        for row in &self.rows {
-            let cells: Vec<_> = row.iter().map(|cell| show::csv_cell(&cell.text())).collect();
-            text += &(cells.join(",") + "\r\n");
-        }
-        text
+        let rows = self.rows.iter().map(|row| row.iter().map(Cell::text));
+        csv::render(self.columns.iter().map(|(key, _)| *key), rows, LineEnding::CrLf)
     }
 
     /// Renders one page of a filtered and sorted table, with paging links. `api` is the path of its JSON and CSV
