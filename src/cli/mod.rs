@@ -41,7 +41,7 @@ mod snapshot;
 mod status;
 mod token;
 mod topology;
-mod transfer;
+pub(crate) mod transfer;
 mod usage;
 mod user;
 mod view;

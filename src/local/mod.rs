@@ -13,7 +13,6 @@ mod dir_lock;
 mod down;
 mod layout;
 mod marker;
-pub(crate) mod nbd_probe;
 mod plan;
 mod populate;
 mod ports;

@@ -17,9 +17,9 @@ use pflex_proto::pb::{
 use super::{
     children::Children,
     layout::{Kind, Layout, Process},
-    nbd_probe,
 };
 use crate::{
+    cli::transfer::nbd,
     client::{Freshness, Session, ask, change},
     error::{Exit, Failure, one_line},
     probe::{self, Answer},
@@ -208,8 +208,7 @@ impl Waiting<'_> {
     pub(super) async fn until_open(&mut self, address: std::net::SocketAddr, volume: &str) -> Result<(), Failure> {
         loop {
             self.children.check(self.layout)?;
-            // The probe blocks for a second at most; nothing else runs in this process meanwhile.
-            let missing = match nbd_probe::is_open(address, volume) {
+            let missing = match nbd::is_open(address, volume).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => format!("the client does not serve {volume}"),
                 Err(error) => format!("the client does not answer at {address}: {error}"),

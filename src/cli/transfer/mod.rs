@@ -9,7 +9,7 @@ pub(super) mod diff;
 pub(super) mod export;
 pub(super) mod import;
 mod mapping;
-mod nbd;
+pub(crate) mod nbd;
 mod signals;
 mod stream;
 mod unfinished;

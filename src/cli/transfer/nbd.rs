@@ -1,12 +1,17 @@
-//! A minimal NBD client for export and import: STARTTLS, one metadata context, and batched reads or writes.
+//! A minimal NBD client: STARTTLS, one metadata context, and batched reads or writes for export and import, and a probe
+//! that checks whether an export can be opened.
 //!
 //! A whole batch is sent before its replies are read. That cannot deadlock, because either its requests or its replies
 //! are small.
 
-use std::{io, ops::Range, time::Duration};
+use std::{io, net::SocketAddr, ops::Range, time::Duration};
 
 use pflex_sdc::nbd::wire::{self, chunk, command, command_flag, info, option, rep};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufStream};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufStream},
+    net::TcpStream,
+    time::timeout,
+};
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
 use super::stream::Record;
@@ -17,6 +22,32 @@ pub(super) const BATCH: usize = 32;
 const STATUS_BYTES: u64 = 1 << 30;
 /// Timeout for one batch; longer than a storage client retries an IO.
 const PATIENCE: Duration = Duration::from_secs(600);
+/// Timeout for each step of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Option replies with this bit set are errors.
+const REP_ERROR: u32 = 1 << 31;
+
+/// Returns whether the server at `address` would open `export`.
+pub(crate) async fn is_open(address: SocketAddr, export: &str) -> io::Result<bool> {
+    refusal(address, export).await.map(|refusal| refusal.is_none())
+}
+
+/// Returns the error with which the server at `address` rejects `NBD_OPT_INFO` for `export`; `None` if it accepts it.
+pub(crate) async fn refusal(address: SocketAddr, export: &str) -> io::Result<Option<String>> {
+    let socket = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await??;
+    let mut disk = timeout(PROBE_TIMEOUT, Disk::handshake(Box::new(socket))).await??;
+    // No further information is requested.
+    let request = [&counted(export)[..], &0_u16.to_be_bytes()].concat();
+    let replies = timeout(PROBE_TIMEOUT, disk.try_option(option::INFO, &request)).await??;
+    timeout(PROBE_TIMEOUT, disk.send_option(option::ABORT, &[])).await??;
+    Ok(replies.err().map(|error| error.message))
+}
+
+/// An error reply to an option.
+struct OptionError {
+    kind: u32,
+    message: String,
+}
 
 pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket for S {}
@@ -38,13 +69,8 @@ impl Disk {
         export: &str,
         since: Option<&str>,
     ) -> io::Result<Self> {
-        let mut disk =
-            Self { socket: BufStream::new(socket), size: 0, description: String::new(), compares: since.is_some() };
-        if (disk.socket.read_u64().await?, disk.socket.read_u64().await?) != (wire::INIT_MAGIC, wire::OPTION_MAGIC) {
-            return Err(malformed());
-        }
-        disk.socket.read_u16().await?;
-        disk.socket.write_u32(wire::FLAG_FIXED_NEWSTYLE.into()).await?;
+        let mut disk = Self::handshake(socket).await?;
+        disk.compares = since.is_some();
         if let Some((connector, host)) = tls {
             disk.option(option::STARTTLS, &[]).await?;
             disk.socket = BufStream::new(Box::new(connector.connect(host, disk.socket.into_inner()).await?));
@@ -65,6 +91,17 @@ impl Disk {
             }
         }
         Ok(disk)
+    }
+
+    /// Reads the server's greeting and selects fixed newstyle negotiation.
+    async fn handshake(socket: Box<dyn Socket>) -> io::Result<Self> {
+        let mut socket = BufStream::new(socket);
+        if (socket.read_u64().await?, socket.read_u64().await?) != (wire::INIT_MAGIC, wire::OPTION_MAGIC) {
+            return Err(malformed());
+        }
+        socket.read_u16().await?;
+        socket.write_u32(wire::FLAG_FIXED_NEWSTYLE.into()).await?;
+        Ok(Self { socket, size: 0, description: String::new(), compares: false })
     }
 
     /// Returns the data or changed ranges from `*offset` on, and advances `offset` past the part that the reply covers.
@@ -129,7 +166,7 @@ impl Disk {
             }
             payloads.into_iter().collect::<Option<_>>().ok_or_else(malformed)
         };
-        tokio::time::timeout(PATIENCE, exchange).await?
+        timeout(PATIENCE, exchange).await?
     }
 
     /// Cookie and payload. With unfragmented reads and one context, a storage client answers each request in one chunk.
@@ -154,24 +191,36 @@ impl Disk {
 
     /// Sends an option, and returns the replies before its acknowledgement.
     async fn option(&mut self, option: u32, data: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-        self.socket.write_u64(wire::OPTION_MAGIC).await?;
-        self.socket.write_u32(option).await?;
-        self.socket.write_all(&counted(data)).await?;
-        self.socket.flush().await?;
+        self.try_option(option, data).await?.map_err(|error| match error.kind {
+            rep::ERR_TLS_REQD => io::Error::other("it requires TLS; give --tls-certificates"),
+            rep::ERR_UNKNOWN | rep::ERR_POLICY => io::Error::new(io::ErrorKind::NotFound, error.message),
+            _ => io::Error::other(error.message),
+        })
+    }
+
+    /// Like [`Self::option`], but keeps the server's error reply apart from a failure of the connection.
+    async fn try_option(&mut self, option: u32, data: &[u8]) -> io::Result<Result<Vec<Vec<u8>>, OptionError>> {
+        self.send_option(option, data).await?;
         let mut replies = Vec::new();
         while (self.socket.read_u64().await?, self.socket.read_u32().await?) == (wire::OPTION_REPLY_MAGIC, option) {
             let (kind, payload) = (self.socket.read_u32().await?, self.payload().await?);
             match kind {
-                rep::ACK => return Ok(replies),
+                rep::ACK => return Ok(Ok(replies)),
                 rep::INFO | rep::META_CONTEXT if replies.len() < BATCH => replies.push(payload),
-                rep::ERR_TLS_REQD => return Err(io::Error::other("it requires TLS; give --tls-certificates")),
-                rep::ERR_UNKNOWN | rep::ERR_POLICY => {
-                    return Err(io::Error::new(io::ErrorKind::NotFound, String::from_utf8_lossy(&payload)));
+                _ if kind & REP_ERROR != 0 => {
+                    return Ok(Err(OptionError { kind, message: String::from_utf8_lossy(&payload).into_owned() }));
                 }
-                _ => return Err(io::Error::other(String::from_utf8_lossy(&payload))),
+                _ => break,
             }
         }
         Err(malformed())
+    }
+
+    async fn send_option(&mut self, option: u32, data: &[u8]) -> io::Result<()> {
+        self.socket.write_u64(wire::OPTION_MAGIC).await?;
+        self.socket.write_u32(option).await?;
+        self.socket.write_all(&counted(data)).await?;
+        self.socket.flush().await
     }
 
     /// Reads a length-prefixed payload.
@@ -191,4 +240,51 @@ fn counted(bytes: impl AsRef<[u8]>) -> Vec<u8> {
 
 fn malformed() -> io::Error {
     io::Error::other("unexpected NBD reply; the peer is not a pflex storage client")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{Read as _, Write as _},
+        net::{SocketAddr, TcpListener},
+        thread,
+    };
+
+    use pflex_sdc::nbd::wire::{self, option, rep};
+
+    use super::is_open;
+
+    /// A server that answers one `NBD_OPT_INFO` with one reply.
+    fn server(reply: u32) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            stream.write_all(b"NBDMAGICIHAVEOPT\x00\x03").unwrap();
+            let mut asked = vec![0; 4 + 16 + 4 + "demo".len() + 2];
+            stream.read_exact(&mut asked).unwrap();
+            assert_eq!(&asked[24..28], b"demo");
+            let mut answer = wire::OPTION_REPLY_MAGIC.to_be_bytes().to_vec();
+            for word in [option::INFO, reply, 0] {
+                answer.extend(word.to_be_bytes());
+            }
+            stream.write_all(&answer).unwrap();
+            stream.read_exact(&mut [0; 16]).unwrap();
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn an_acknowledged_export_is_open_and_an_unknown_one_is_not() {
+        assert!(is_open(server(rep::ACK), "demo").await.unwrap());
+        assert!(!is_open(server(rep::ERR_UNKNOWN), "demo").await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn nobody_there_is_an_error() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        drop(listener);
+        assert!(is_open(address, "demo").await.is_err());
+    }
 }

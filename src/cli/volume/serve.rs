@@ -11,10 +11,12 @@ use pflex_common::{net::Endpoint, volume_key::is_key_refusal};
 use pflex_proto::pb::{Addresses, Volume, admin_client::AdminClient};
 
 use crate::{
-    cli::names::{one, only},
+    cli::{
+        names::{one, only},
+        transfer::nbd,
+    },
     client::{Freshness, Session, ask},
     error::{Exit, Failure},
-    local::nbd_probe,
     probe::{self, Answer},
     units::format_duration,
 };
@@ -68,8 +70,7 @@ async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Resu
     let Some(address) = nbd.to_socket_addrs().ok().and_then(|mut all| all.next()) else {
         return Ok(Some(format!("{sdc} cannot be reached at {nbd} from here")));
     };
-    // Blocks for at most a second, which is fine: no other task runs in this process.
-    Ok(match nbd_probe::refusal(address, &volume.name) {
+    Ok(match nbd::refusal(address, &volume.name).await {
         Ok(None) => None,
         Ok(Some(why)) if is_key_refusal(&why) => return Err(locked(&why)),
         Ok(Some(why)) => Some(format!("{sdc} does not serve it ({why})")),
