@@ -1,11 +1,9 @@
 //! Time values that are passed as arguments: monotonic time that includes suspend, and extrapolated log time (S20).
 
-use std::{
-    fmt::Write as _,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pflex_proto::ids::LogTime;
+use time::OffsetDateTime;
 
 /// Time since boot, suspend included (CLOCK_BOOTTIME), so that a machine that slept does not think a lease still holds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -46,26 +44,13 @@ pub const LEADS_UNANSWERED: Duration = Duration::from_secs(1);
 
 /// Milliseconds since 1970 in UTC as RFC 3339.
 pub fn rfc3339(ms: u64) -> String {
-    let (days, in_day) = (ms / 86_400_000, ms % 86_400_000);
-    let (year, month, day) = civil(days);
-    let mut text = String::new();
-    let (hour, minute, second) = (in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1_000 % 60);
-    write!(text, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", in_day % 1_000)
-        .expect("writing to a string does not fail");
-    text
-}
-
-/// Year, month and day of a day counted from 1970-01-01, by the proleptic Gregorian calendar: years begin in March, so
-/// that the leap day is the last of a year, and 400 years always have 146,097 days.
-fn civil(days: u64) -> (u64, u64, u64) {
-    let shifted = days + 719_468; // days from 0000-03-01
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
+    // `time` ends with the year 9999, but `ms` may be any value. The calendar repeats every 400 years.
+    const CYCLE_MS: u64 = 146_097 * 86_400_000;
+    let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(ms % CYCLE_MS);
+    let year = u64::from(at.year().unsigned_abs()) + ms / CYCLE_MS * 400;
+    let (month, day) = (u8::from(at.month()), at.day());
+    let (hour, minute, second, millisecond) = at.to_hms_milli();
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millisecond:03}Z")
 }
 
 /// What the wall clock shows, in milliseconds since 1970. For people, and for the expiry of credentials; never for data.
@@ -139,6 +124,13 @@ mod tests {
         assert_eq!(follower.now(at(100)), Some(LogTime(1_100)), "a slower leader does not turn time back");
         follower.observe(3, LogTime(5_000), at(200));
         assert_eq!(follower.now(at(200)), Some(LogTime(5_000)));
+    }
+
+    #[test]
+    fn times_after_the_year_9999_are_formatted() {
+        assert_eq!(rfc3339(253_402_300_799_999), "9999-12-31T23:59:59.999Z");
+        assert_eq!(rfc3339(253_402_300_800_000), "10000-01-01T00:00:00.000Z");
+        assert_eq!(rfc3339(u64::MAX), "584556019-04-03T14:25:51.615Z");
     }
 
     #[test]

@@ -2,8 +2,9 @@
 
 use std::{str::FromStr, time::Duration};
 
+use time::{Date, Month};
+
 use super::parse_duration;
-use crate::clock::rfc3339;
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -65,12 +66,9 @@ fn milliseconds(text: &str) -> Option<u64> {
 fn midnight_ms(date: &str) -> Option<i64> {
     let [year, month, day] = date.split('-').collect::<Vec<_>>()[..] else { return None };
     let (year, month, day) = (field(year, 9_999)?, field(month, 12)?, field(day, 31)?);
-    // Years begin in March, so that the leap day comes last; 1970-01-01 is day 719,468 of that count.
-    let (years, months) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let days = 365 * years + years / 4 - years / 100 + years / 400 + (153 * months + 2) / 5 + day - 1 - 719_468;
-    // A day that does not exist, such as February 30, comes back as another one.
-    let exists = rfc3339(u64::try_from(days * DAY_MS).ok()?).starts_with(&format!("{year:04}-{month:02}-{day:02}"));
-    exists.then_some(days * DAY_MS)
+    let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
+    let date = Date::from_calendar_date(i32::try_from(year).ok()?, month, u8::try_from(day).ok()?).ok()?;
+    (year >= 1970).then(|| date.midnight().assume_utc().unix_timestamp() * 1_000)
 }
 
 fn time_of_day_ms(time: &str) -> Option<i64> {
@@ -97,6 +95,7 @@ fn field(digits: &str, max: i64) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::rfc3339;
 
     #[test]
     fn every_printed_time_parses_back() {
