@@ -4,7 +4,7 @@
 //! result: a slow machine only makes the test take longer.
 
 use std::{
-    env, fs,
+    fs,
     path::{Path, PathBuf},
     process,
     time::Duration,
@@ -26,8 +26,7 @@ const SERVERS: u64 = 3;
 const QUICK: [&str; 4] = ["raft-links", "one-way", "data-rejected", "server-without-mdms"];
 
 fn seed() -> u64 {
-    let given = env::var("PFLEX_SEED").ok();
-    given.map_or(u64::from(process::id()), |seed| seed.parse().expect("PFLEX_SEED is a number"))
+    pflex_proto::testing::seed_from_env().unwrap_or(u64::from(process::id()))
 }
 
 /// Each fault that the product must survive, once. Durations are both below and above the heartbeat timeout of 3 s.

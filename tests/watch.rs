@@ -1,6 +1,6 @@
 //! Map watchers receive every change once and in order while leaders are killed, with real processes.
 //!
-//! `PFLEX_TEST_SEED` reproduces the corruptions that are planted in the histories to test the checker.
+//! `PFLEX_SEED` reproduces the corruptions that are planted in the histories to test the checker.
 
 mod kit;
 #[path = "../mdm-raft/tests/api/told.rs"]
@@ -90,8 +90,8 @@ async fn write(n: usize, members: Vec<Endpoint>, over: Arc<AtomicBool>) -> Vec<S
 
 #[test]
 fn watchers_are_told_every_change_once_and_in_order_while_leaders_are_killed() {
-    let seed = std::env::var("PFLEX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().expect("a number"));
-    println!("PFLEX_TEST_SEED={seed}");
+    let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
+    println!("PFLEX_SEED={seed}");
     let cluster = Cluster::start_of("--mdm 3 --sds 2 --sdc 1");
     let members: Vec<Endpoint> = (0..3).map(|k| Endpoint::new("127.0.0.1", cluster.at(8001 + 10 * k).port())).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");

@@ -1,4 +1,4 @@
-//! Seeds for random tests: every failure names its seed, and `PFLEX_TEST_SEED` runs that one alone.
+//! Seeds for random tests: every failure names its seed, and `PFLEX_SEED` runs that one alone.
 
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
@@ -8,9 +8,9 @@ pub(crate) struct Seeds(Vec<u64>);
 
 impl Seeds {
     pub(crate) fn new(count: u64) -> Self {
-        match std::env::var("PFLEX_TEST_SEED") {
-            Ok(seed) => Self(vec![seed.parse().expect("PFLEX_TEST_SEED is a number")]),
-            Err(_) => Self((0..count).map(|_| rand::random()).collect()),
+        match pflex_proto::testing::seed_from_env() {
+            Some(seed) => Self(vec![seed]),
+            None => Self((0..count).map(|_| rand::random()).collect()),
         }
     }
 
@@ -20,9 +20,9 @@ impl Seeds {
         Self::new(count - count / 2).and(&Vec::from_iter(0..count / 2))
     }
 
-    /// Adds seeds that once failed, unless `PFLEX_TEST_SEED` is set.
+    /// Adds seeds that once failed, unless `PFLEX_SEED` is set.
     pub(crate) fn and(mut self, once_failed: &[u64]) -> Self {
-        if std::env::var("PFLEX_TEST_SEED").is_err() {
+        if pflex_proto::testing::seed_from_env().is_none() {
             self.0.extend_from_slice(once_failed);
         }
         self
@@ -35,7 +35,7 @@ impl Iterator for Seeds {
     fn next(&mut self) -> Option<u64> {
         let seed = self.0.pop()?;
         // The harness shows this output only on failure; the last seed printed is the failing one.
-        println!("PFLEX_TEST_SEED={seed}");
+        println!("PFLEX_SEED={seed}");
         Some(seed)
     }
 }

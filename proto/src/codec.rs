@@ -341,6 +341,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::testing::proptest_config())]
+
         #[test]
         fn what_is_encoded_is_decoded(epoch: u64, sequence: u64, list: Vec<u32>, flag: bool, text in "[a-z]{0,20}") {
             let version = Version { epoch: Epoch(epoch), sequence: Sequence(sequence) };

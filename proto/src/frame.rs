@@ -381,6 +381,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::testing::proptest_config())]
+
         #[test]
         fn garbage_is_an_error(bytes: [u8; HEADER_SIZE]) {
             prop_assert!(FrameHeader::parse(&bytes).is_err());

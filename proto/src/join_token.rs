@@ -78,6 +78,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::testing::proptest_config())]
+
         #[test]
         fn a_token_is_read_as_it_was_written(id: u64, secret: [u8; 32], certificate: Vec<u8>) {
             let token = JoinToken { secret: Bearer::new(id, secret), authority: Fingerprint::of(&certificate) };

@@ -18,5 +18,7 @@ pub mod rebuild;
 pub mod reference;
 pub mod roles;
 pub mod status;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 pub mod token;
 pub mod tree;

@@ -119,6 +119,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(pflex_proto::testing::proptest_config())]
+
         #[test]
         fn what_was_written_is_read_however_it_is_cut(first in 0_u64..1 << 40, sectors in 1_usize..9, cut in 0_usize..9) {
             let cipher = cipher(1);

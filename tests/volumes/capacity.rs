@@ -16,7 +16,7 @@ use crate::{
         ByHand, Cluster,
         io::{BLOCK, MIB, PATIENCE, eventually, number, until},
     },
-    random::{used, variable},
+    random::used,
     refused,
 };
 
@@ -30,7 +30,7 @@ const ENOSPC: u32 = 28;
 
 #[test]
 fn capacity_figures_agree_with_the_model() {
-    let seed = variable("PFLEX_SEED", SEED);
+    let seed = pflex_proto::testing::seed_from_env().unwrap_or(SEED);
     let mut random = StdRng::seed_from_u64(seed);
     let (cluster, mut rack) = start(&mut random);
     let chains = POOLS.map(|pool| random_life(&cluster, pool, &mut random));

@@ -11,7 +11,7 @@ use crate::{
         io::{disk, eventually, expect_block, until},
     },
     model::Model,
-    random::{differences, map_new, perform, start, used, variable},
+    random::{differences, map_new, perform, start, used},
 };
 
 const SERVERS: [&str; 3] = ["sds1", "sds2", "sds3"];
@@ -64,7 +64,7 @@ impl Life {
 
 #[test]
 fn every_volume_survives_the_loss_of_all_mdms_with_an_old_backup_and_with_none() {
-    let random = StdRng::seed_from_u64(variable("PFLEX_SEED", std::process::id().into()));
+    let random = StdRng::seed_from_u64(pflex_proto::testing::seed_from_env().unwrap_or(std::process::id().into()));
     let (cluster, model) = start();
     let mut life = Life { random, model, mapped: BTreeSet::new(), steps: 0, mdm: None, servers: Vec::new(), cluster };
     map_new(&life.cluster, &life.model, &mut life.mapped);

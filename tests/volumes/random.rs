@@ -21,7 +21,7 @@ use crate::{
     model::{MAX_BLOCKS, Model, POOLS, Step, Volume, blocks_held},
 };
 
-pub(crate) fn variable(name: &str, default: u64) -> u64 {
+fn variable(name: &str, default: u64) -> u64 {
     let value = std::env::var(name).map_or(default, |text| text.parse().unwrap());
     println!("{name}={value}");
     value
@@ -29,7 +29,7 @@ pub(crate) fn variable(name: &str, default: u64) -> u64 {
 
 #[test]
 fn random_lives_with_crashes_agree_with_the_model() {
-    let mut random = StdRng::seed_from_u64(variable("PFLEX_SEED", std::process::id().into()));
+    let mut random = StdRng::seed_from_u64(pflex_proto::testing::seed_from_env().unwrap_or(std::process::id().into()));
     let (cluster, mut model) = start();
     let first_trees = ["v", "w"].map(|name| tree_of(&cluster, name));
     let mut mapped = BTreeSet::new();

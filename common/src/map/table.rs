@@ -193,8 +193,8 @@ mod tests {
     /// Compares with a `BTreeMap` model: versions are independent, and their differences are found.
     #[test]
     fn versions_are_as_if_each_were_a_copy() {
-        let seed = std::env::var("PFLEX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-        println!("PFLEX_TEST_SEED={seed}");
+        let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
+        println!("PFLEX_SEED={seed}");
         let mut rng = StdRng::seed_from_u64(seed);
         let mut versions: Vec<(Table<VolumeId, u64>, BTreeMap<u64, u64>)> = vec![Default::default()];
         for _ in 0..200 {

@@ -1,6 +1,9 @@
 //! Tests the checkers on hand-written histories, and against a brute-force search.
 
-use proptest::{prelude::*, test_runner::Config};
+use proptest::{
+    prelude::*,
+    test_runner::{Config, RngSeed},
+};
 
 use super::{
     operations::{Register, by_block, explainable, pair},
@@ -295,10 +298,15 @@ fn register(events: &[Event]) -> (Register, Vec<Finding>) {
     explainable(by_block(pair(events).unwrap()).remove(0))
 }
 
-proptest! {
-    #![proptest_config(Config::with_cases(4_000))]
+fn seeded_config() -> Config {
+    let seed = std::env::var("PFLEX_SEED").map(|seed| seed.parse().expect("PFLEX_SEED is a number"));
+    Config { rng_seed: seed.map_or(RngSeed::Random, RngSeed::Fixed), ..Config::with_cases(4_000) }
+}
 
-    /// proptest prints what failed; PROPTEST_RNG_SEED repeats a run.
+proptest! {
+    #![proptest_config(seeded_config())]
+
+    /// proptest prints what failed; `PFLEX_SEED` repeats a run.
     #[test]
     fn the_search_agrees_with_trying_every_order(events in tiny()) {
         let right = brute_force(&pair(&events).unwrap());

@@ -259,7 +259,7 @@ mod tests {
                 secured += usize::from(cluster.stages == [Some(Encryption::Require); PROCESSES]);
             }
         }
-        assert!(secured > 0 || std::env::var("PFLEX_TEST_SEED").is_ok(), "nobody ever arrived");
+        assert!(secured > 0 || pflex_proto::testing::seed_from_env().is_some(), "nobody ever arrived");
     }
 
     #[test]

@@ -106,7 +106,7 @@ fn every_lost_copy_that_can_has_a_new_home_apart_from_the_others_and_only_those_
         }
         healed += u32::from(hurt.orphans().is_empty());
     }
-    assert!(healed > 0 || std::env::var("PFLEX_TEST_SEED").is_ok(), "no cluster was ever whole again");
+    assert!(healed > 0 || pflex_proto::testing::seed_from_env().is_some(), "no cluster was ever whole again");
 }
 
 /// No device gets much more than its quota if the remaining fault domains exceed the replica count by two or more,
@@ -158,7 +158,7 @@ fn a_planner_without_fault_domains_is_found_out() {
     });
     let found: Vec<String> = plans.collect();
     assert!(
-        found.iter().any(|fault| fault.contains("one fault domain")) || std::env::var("PFLEX_TEST_SEED").is_ok(),
+        found.iter().any(|fault| fault.contains("one fault domain")) || pflex_proto::testing::seed_from_env().is_some(),
         "{found:?}"
     );
 }

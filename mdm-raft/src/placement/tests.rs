@@ -1,4 +1,4 @@
-//! Properties of placement over random clusters; a failure prints the seed, `PFLEX_TEST_SEED` runs one again.
+//! Properties of placement over random clusters; a failure prints the seed, `PFLEX_SEED` runs one again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

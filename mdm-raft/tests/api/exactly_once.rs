@@ -33,11 +33,11 @@ const CLIENTS: usize = 3;
 const ROUNDS: usize = 6;
 const PATIENT: Duration = Duration::from_secs(60);
 
-/// Set `PFLEX_TEST_SEED` to repeat a run.
+/// Set `PFLEX_SEED` to repeat a run.
 fn seed() -> u64 {
-    let given = std::env::var("PFLEX_TEST_SEED").ok().and_then(|seed| seed.parse().ok());
+    let given = pflex_proto::testing::seed_from_env();
     let seed = given.unwrap_or_else(|| rand::rng().random());
-    println!("PFLEX_TEST_SEED={seed}");
+    println!("PFLEX_SEED={seed}");
     seed
 }
 

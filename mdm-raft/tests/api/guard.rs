@@ -19,7 +19,7 @@ use pflex_proto::{
     },
     status::{self, Reason},
 };
-use rand::RngExt as _;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::io::AsyncReadExt as _;
 use tonic::Code;
 
@@ -129,7 +129,9 @@ async fn idle_connections_that_greeted_give_way_to_callers() {
 async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody() {
     let cluster = Cluster::start(3).await;
     let before = cluster.status().await;
-    let mut rng = rand::rng();
+    let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
+    println!("PFLEX_SEED={seed}");
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut idle = Vec::new();
     // The preface, and an empty SETTINGS frame.
     let greeting = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice(), &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();

@@ -152,8 +152,8 @@ async fn watchers_of_all_members_are_told_the_same_once_and_in_order_while_leade
         tokio::time::timeout(LONG, watcher).await.expect("every watcher gets there").unwrap();
     }
     let all = so_far();
-    let seed = std::env::var("PFLEX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-    println!("PFLEX_TEST_SEED={seed}");
+    let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
+    println!("PFLEX_SEED={seed}");
     assert_eq!(check(&all, &made), Ok(()));
     spoiled_histories_are_found_out(&all, &made, &mut StdRng::seed_from_u64(seed));
     let relisted: usize = all.iter().map(History::relisted).sum();

@@ -1,7 +1,7 @@
 //! Model test of random trees against volumes kept as plain maps. Three replicas store blocks by layer, each merges by
 //! a random past version of the tree, and every volume must read the same on all of them.
 //!
-//! `TREE_SEED` runs one seed. Planted bugs show that the checker fails when a rule is removed.
+//! `PFLEX_SEED` runs one seed. Planted bugs show that the checker fails when a rule is removed.
 
 use std::collections::BTreeMap;
 
@@ -192,11 +192,11 @@ fn run(seed: u64, planted: Planted) -> Result<(), String> {
 
 #[test]
 fn every_volume_shows_what_was_written_to_it_however_copies_merge() {
-    let one = std::env::var("TREE_SEED").ok().and_then(|text| text.parse().ok());
+    let one = crate::testing::seed_from_env();
     let seeds = one.map_or(0..250, |seed| seed..seed + 1);
     for seed in seeds {
         let result = std::panic::catch_unwind(|| run(seed, Planted::Nothing));
-        assert!(matches!(result, Ok(Ok(()))), "TREE_SEED={seed} fails: {result:?}");
+        assert!(matches!(result, Ok(Ok(()))), "PFLEX_SEED={seed} fails: {result:?}");
     }
     for planted in [Planted::NoEnds, Planted::NewerGoes] {
         assert!((0..200).any(|seed| run(seed, planted).is_err()), "a rule is missing and nothing shows it");

@@ -219,6 +219,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(pflex_proto::testing::proptest_config())]
+
         #[test]
         fn no_two_overlapping_writes_run_and_all_get_their_turn(
             script in proptest::collection::vec((0u64..40, 1u64..10, any::<bool>(), any::<prop::sample::Index>()), 1..60),

@@ -106,6 +106,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(pflex_proto::testing::proptest_config())]
+
         #[test]
         fn parts_cover_the_range_once_and_in_order(offset in 0u64..1 << 40, length in 1u64..40 << 20) {
             let mut at = offset;

@@ -545,8 +545,7 @@ async fn work(client: Arc<Client>, worker: u64, mut random: ChaCha8Rng) -> usize
 }
 
 fn seed() -> u64 {
-    std::env::var("PFLEX_SEED")
-        .map_or_else(|_| rand::rng().random(), |text| text.parse().expect("PFLEX_SEED is a number"))
+    pflex_proto::testing::seed_from_env().unwrap_or_else(|| rand::rng().random())
 }
 
 /// Whether a planted bug is detected. Detection depends on a real-time race, which a single run may miss.

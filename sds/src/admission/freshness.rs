@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn no_io_starts_later_than_the_bound_after_a_revocation() {
-        let seed = std::env::var("PFLEX_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(20_u64);
+        let seed = pflex_proto::testing::seed_from_env().unwrap_or(20_u64);
         println!("PFLEX_SEED={seed}");
         let bound = REVOKED_WITHIN.as_millis() as u64;
         let mut longest = 0;

@@ -3,7 +3,7 @@
 //! The model covers the relevant part of the replication protocol: configurations committed by the MDM, devices that
 //! learn them late or never and persist each before acting on it, writes that reach every in-sync replica, joins that
 //! only the primary proposes (S3), replicas that lose all data (S13), and a backup taken at a random point.
-//! `PFLEX_TEST_SEED` reruns one seed.
+//! `PFLEX_SEED` reruns one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -252,7 +252,7 @@ fn whoever_is_called_good_has_every_acknowledged_write() {
     for seed in Seeds::new(6_000) {
         served += u32::from(run(seed, the_rule).unwrap());
     }
-    if std::env::var("PFLEX_TEST_SEED").is_err() {
+    if pflex_proto::testing::seed_from_env().is_none() {
         assert!(served > 3_000, "a rule that calls nobody good proves nothing: {served}");
     }
 }

@@ -402,7 +402,7 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
         assert_eq!(world.state.open_rebuild(POOL), None, "seed {seed}");
         assert!(device(&world, 1).incarnation > Incarnation(1));
     }
-    assert!(moves > 0 || std::env::var("PFLEX_TEST_SEED").is_ok(), "nothing ever moved");
+    assert!(moves > 0 || pflex_proto::testing::seed_from_env().is_some(), "nothing ever moved");
 }
 
 /// Apply rejects the moves that a buggy planner would make.

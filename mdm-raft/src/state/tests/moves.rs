@@ -557,5 +557,5 @@ fn random_clusters_are_drained_and_evened_out_whatever_is_lost_meanwhile() {
         assert_eq!(plan.moves, [], "seed {seed}: it is not even");
         assert!(world.reloaded() == world.state, "seed {seed}");
     }
-    assert!((moved > 0 && drained > 0) || std::env::var("PFLEX_TEST_SEED").is_ok(), "nothing ever moved");
+    assert!((moved > 0 && drained > 0) || pflex_proto::testing::seed_from_env().is_some(), "nothing ever moved");
 }

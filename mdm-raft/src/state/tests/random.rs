@@ -1,4 +1,4 @@
-//! Random command sequences over every command. A failure prints its seed; `PFLEX_TEST_SEED` reruns one.
+//! Random command sequences over every command. A failure prints its seed; `PFLEX_SEED` reruns one.
 //!
 //! Each apply runs `check` and `check_step` (debug builds). In addition, the rows written after any prefix load to the
 //! same state, and a second state machine fed the same log has the same state, outcomes and rows.

@@ -278,6 +278,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(pflex_proto::testing::proptest_config())]
+
         #[test]
         fn no_limit_is_exceeded_over_any_time(
             iops in prop_oneof![Just(0), 1..5_000_u64],

@@ -422,6 +422,8 @@ fn bytes_behind_go_stay_for_the_transmission_phase() {
 }
 
 proptest! {
+    #![proptest_config(pflex_proto::testing::proptest_config())]
+
     #[test]
     fn any_split_of_the_input_gives_the_same_answers(cuts in proptest::collection::vec(0usize..120, 0..6)) {
         let script = [

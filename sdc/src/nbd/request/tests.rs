@@ -233,6 +233,8 @@ fn a_part_of_a_request_stays_in_the_input() {
 }
 
 proptest! {
+    #![proptest_config(pflex_proto::testing::proptest_config())]
+
     #[test]
     fn whatever_is_accepted_lies_inside_the_export(
         kind in 0u16..10, flags in any::<u16>(), offset in any::<u64>(), near in 0u64..=2 * SIZE, length in 0u64..4096, use_near in any::<bool>(),

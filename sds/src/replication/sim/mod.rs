@@ -1,7 +1,7 @@
 //! Deterministic cluster simulation: three devices, a model MDM, clients that resend, and faults of network, disks,
 //! clocks and processes. The real state machine runs inside; only its environment is modelled.
 //!
-//! `PFLEX_SIM_SEED` runs one seed; `PFLEX_SIM_RUNS` sets how many consecutive seeds to run. A failing run prints its
+//! `PFLEX_SEED` runs one seed; `PFLEX_SIM_RUNS` sets how many consecutive seeds to run. A failing run prints its
 //! seed.
 
 mod between;
@@ -211,14 +211,14 @@ struct Sums {
 /// Runs the seeds that the environment asks for, or the first `runs`, and panics at the first violation.
 fn over_seeds(runs: u64, run: Run) -> Sums {
     let environment = |name| std::env::var(name).ok().map(|value| value.parse().expect("a whole number"));
-    let (first, asked) = (environment("PFLEX_SIM_SEED"), environment("PFLEX_SIM_RUNS"));
+    let (first, asked) = (pflex_proto::testing::seed_from_env(), environment("PFLEX_SIM_RUNS"));
     let start = first.unwrap_or(1);
     let runs = asked.unwrap_or(if first.is_some() { 1 } else { runs });
     let mut figures = (0, 0);
     for seed in start..start + runs {
         match run(seed, None) {
             Ok((one, other)) => figures = (figures.0 + one, figures.1 + other),
-            Err(broken) => panic!("seed {seed} (PFLEX_SIM_SEED={seed}): {broken}"),
+            Err(broken) => panic!("seed {seed} (PFLEX_SEED={seed}): {broken}"),
         }
     }
     println!("seeds {start}..{}: {figures:?}", start + runs);

@@ -2,7 +2,7 @@
 //! checks that each recovered chunk matches a prefix of its changes, with exactly their operation ids, and that the
 //! prefix includes everything reported durable. Data, versions and ids are compared, and so is every read in between.
 //!
-//! `STORE_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The checker is shown to catch planted bugs and
+//! `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The checker is shown to catch planted bugs and
 //! disks that acknowledge writes without persisting them.
 
 use std::{collections::BTreeMap, panic};
@@ -405,7 +405,7 @@ fn simulate(seed: u64, lie: Option<Lie>) -> [u64; 3] {
 
 pub(super) fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    match number("STORE_SEED") {
+    match pflex_proto::testing::seed_from_env() {
         Some(seed) => seed..seed + 1,
         None => 0..number("STORE_SEEDS").unwrap_or(default),
     }
@@ -416,12 +416,12 @@ fn a_crash_at_any_point_loses_nothing_that_was_reported_durable() {
     let mut counts = [0; 3];
     for seed in seeds(16) {
         let result = panic::catch_unwind(|| simulate(seed, None));
-        let Ok(more) = result else { panic!("STORE_SEED={seed} fails") };
+        let Ok(more) = result else { panic!("PFLEX_SEED={seed} fails") };
         counts = std::array::from_fn(|which| counts[which] + more[which]);
     }
     let [refused, checkpoints, sorted] = counts;
     println!("{refused} refused for space, {checkpoints} checkpoints, {sorted} times more groups");
-    if std::env::var_os("STORE_SEED").is_none() {
+    if pflex_proto::testing::seed_from_env().is_none() {
         assert!(
             refused > 0 && checkpoints > 0 && sorted > 0,
             "the test reaches full devices, checkpoints and doublings"

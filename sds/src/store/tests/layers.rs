@@ -2,7 +2,7 @@
 //! power loss at any point. The model never merges: a volume's content follows from the tree and the writes to each
 //! layer.
 //!
-//! `STORE_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds.
+//! `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -426,11 +426,11 @@ fn volumes_snapshots_and_clones_keep_their_content_through_merges_and_crashes() 
     let mut counts = [0; 2];
     for seed in seeds(6) {
         let result = panic::catch_unwind(|| simulate(seed, None));
-        let Ok(more) = result else { panic!("STORE_SEED={seed} fails") };
+        let Ok(more) = result else { panic!("PFLEX_SEED={seed} fails") };
         counts = std::array::from_fn(|which| counts[which] + more[which]);
     }
     println!("{} refused for space, {} merges", counts[0], counts[1]);
-    assert!(std::env::var_os("STORE_SEED").is_some() || counts.iter().all(|count| *count > 0));
+    assert!(pflex_proto::testing::seed_from_env().is_some() || counts.iter().all(|count| *count > 0));
 }
 
 #[test]

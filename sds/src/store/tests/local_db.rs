@@ -81,9 +81,9 @@ fn a_power_cut_takes_no_committed_batch_and_refuses_nothing() {
     for seed in seeds(60) {
         let (after, committed) = after_power_cut(seed, false);
         let db =
-            LocalDb::open(&after.path().join(NAME), &[]).unwrap_or_else(|error| panic!("STORE_SEED={seed}: {error}"));
+            LocalDb::open(&after.path().join(NAME), &[]).unwrap_or_else(|error| panic!("PFLEX_SEED={seed}: {error}"));
         let found = rows(&db);
-        assert!(found == committed || found == committed + 1, "STORE_SEED={seed}: {found} of {committed}");
+        assert!(found == committed || found == committed + 1, "PFLEX_SEED={seed}: {found} of {committed}");
     }
 }
 
@@ -96,16 +96,16 @@ fn a_committed_batch_that_is_gone_is_noticed_by_the_mark() {
         let before = logs(&path);
         match LocalDb::open(&path, &[]) {
             // All batches may have reached the disk after all.
-            Ok(db) => assert!(rows(&db) >= committed, "STORE_SEED={seed}: something is gone unnoticed"),
+            Ok(db) => assert!(rows(&db) >= committed, "PFLEX_SEED={seed}: something is gone unnoticed"),
             Err(error) => {
-                assert!(error.message.contains("is damaged"), "STORE_SEED={seed}: {error}");
-                assert_eq!(logs(&path), before, "STORE_SEED={seed}: it is left as it is");
+                assert!(error.message.contains("is damaged"), "PFLEX_SEED={seed}: {error}");
+                assert_eq!(logs(&path), before, "PFLEX_SEED={seed}: it is left as it is");
                 fs::remove_file(path.join("synced-up-to")).unwrap();
                 without_mark += u64::from(LocalDb::open(&path, &[]).is_ok_and(|db| rows(&db) < committed));
             }
         }
     }
-    assert!(without_mark > 0 || std::env::var_os("STORE_SEED").is_some(), "it is the mark that notices");
+    assert!(without_mark > 0 || pflex_proto::testing::seed_from_env().is_some(), "it is the mark that notices");
 }
 
 /// Without the WAL check, RocksDB would loop forever on this record.

@@ -116,7 +116,7 @@ fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
             (0..300).for_each(|_| Life::act(&mut layered));
             [cut_everywhere(seed, World::new(seed, None), ACTIONS), cut_everywhere(seed, layered, LAYERED_ACTIONS)]
         });
-        let Ok(opened) = opened else { panic!("STORE_SEED={seed} fails") };
+        let Ok(opened) = opened else { panic!("PFLEX_SEED={seed} fails") };
         println!("seed {seed}: {opened:?} images opened, those of places with layers last");
         assert!(opened[0] > 300 && opened[1] > 30, "{opened:?} boundaries are not a life");
     }

@@ -8,7 +8,7 @@
 //! times.
 //!
 //! Only sockets, the event loop and time are missing; `replication::sim` covers those, with a model of the store.
-//! `PAIR_SEED` runs one seed. The checks are shown to fail on lying disks and on a write that is altered in transit.
+//! `PFLEX_SEED` runs one seed. The checks are shown to fail on lying disks and on a write that is altered in transit.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -562,9 +562,9 @@ fn run(seed: u64, kind: Kind, plant: Option<Plant>) {
 
 #[test]
 fn power_cut_at_both_copies_loses_nothing_answered_and_leaves_them_equal() {
-    let given = std::env::var("PAIR_SEED").ok().and_then(|seed| seed.parse().ok());
+    let given = pflex_proto::testing::seed_from_env();
     for seed in given.map_or(vec![1, rand::random()], |seed| vec![seed]) {
-        println!("PAIR_SEED={seed}");
+        println!("PFLEX_SEED={seed}");
         run(seed, Kind::Sync, None);
         run(seed, Kind::Writeback, None);
         run(seed, Kind::Layers, None);

@@ -4,7 +4,7 @@
 //!
 //! A seed generates writes, trims and reads; multi-volume snapshots, clones, deletions, restores, shrinks, growth and
 //! moves; and faults: late maps, late and duplicate orders, lost replies, primary changes, PG splits and power losses.
-//! `LAYERS_SEED` runs one seed, and `LAYERS_SEEDS` sets how many to run. Hash table order differs between runs, so a
+//! `PFLEX_SEED` runs one seed, and `LAYERS_SEEDS` sets how many to run. Hash table order differs between runs, so a
 //! seed reproduces a failure often but not always.
 
 mod clients;
@@ -184,7 +184,7 @@ impl World {
 
 /// Runs one seed. Returns the names of the commands that the leader finished.
 fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
-    println!("LAYERS_SEED={seed}");
+    println!("PFLEX_SEED={seed}");
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let (nodes, leader) = (Nodes::new(bug), Leader::new(seed % 3 == 2));
@@ -199,7 +199,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
             clients: Clients::default(),
             slow: None,
         };
-        let lived = world.live().await.map_err(|why| format!("LAYERS_SEED={seed}, step {}: {why}", world.step));
+        let lived = world.live().await.map_err(|why| format!("PFLEX_SEED={seed}, step {}: {why}", world.step));
         lived.map(|()| world.leader.finished)
     })
 }
@@ -207,7 +207,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
 #[test]
 fn volumes_agree_with_their_model_whatever_they_live_through() {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    if let Some(seed) = number("LAYERS_SEED") {
+    if let Some(seed) = pflex_proto::testing::seed_from_env() {
         run(seed, None).unwrap();
         return;
     }

@@ -194,6 +194,8 @@ fn leases_arrive_as_sent() {
 }
 
 proptest! {
+    #![proptest_config(pflex_proto::testing::proptest_config())]
+
     #[test]
     fn garbage_never_panics(bytes: Vec<u8>, payload: Vec<u8>) {
         let _ = decode(&bytes, payload.into(), &mut LastTrees::default());

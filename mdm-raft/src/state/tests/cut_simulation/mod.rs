@@ -3,7 +3,7 @@
 //! contains a write, it contains all writes acknowledged before that one was issued. It contains everything
 //! acknowledged before the command and nothing issued after it returned.
 //!
-//! A failure prints its seed; `PFLEX_TEST_SEED` runs it again. Each of the rules L1 to L4 is shown to be needed.
+//! A failure prints its seed; `PFLEX_SEED` runs it again. Each of the rules L1 to L4 is shown to be needed.
 
 mod threads;
 
