@@ -68,9 +68,10 @@ fn workspace() -> Graph {
     let name = |value: &Value| value["name"].as_str().expect("packages and dependencies have names").to_owned();
     let list = |value: &Value| value.as_array().expect("a JSON list").clone();
     let counts = |package: &Value, dependency: &Value| {
-        dependency["kind"] != "dev"
-            || name(package) != "pflex"
-            || !TESTS_MAY_DEPEND_ON.contains(&name(dependency).as_str())
+        // A crate depends on itself to enable its `testing` feature for its own tests and examples.
+        let is_self = name(dependency) == name(package);
+        let is_test_tool = name(package) == "pflex" && TESTS_MAY_DEPEND_ON.contains(&name(dependency).as_str());
+        dependency["kind"] != "dev" || !(is_self || is_test_tool)
     };
     let dependencies = |package: &Value| {
         list(&package["dependencies"]).iter().filter(|dependency| counts(package, dependency)).map(name).collect()

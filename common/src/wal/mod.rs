@@ -9,6 +9,7 @@
 //! The sync mark ([`Mark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a refused
 //! database is left unchanged.
 
+#[cfg(any(test, feature = "testing"))]
 pub mod damage;
 mod mark;
 mod scan;

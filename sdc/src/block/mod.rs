@@ -4,6 +4,7 @@
 //! need not be block-aligned: the primary merges partial blocks (S15).
 
 mod extents;
+#[cfg(any(test, feature = "testing"))]
 mod memory;
 mod payload;
 
@@ -15,6 +16,7 @@ use pflex_proto::ids::{ByteCount, ByteOffset, VolumeId};
 use tokio_util::sync::CancellationToken;
 
 pub use extents::{Extent, ExtentState, Extents};
+#[cfg(any(test, feature = "testing"))]
 pub use memory::{MemoryBackend, MemoryExports};
 pub use payload::{Payload, Piece};
 

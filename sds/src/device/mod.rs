@@ -1,8 +1,8 @@
 //! Completion-based block devices: the caller submits an operation and gets a callback when it is done.
 //!
 //! This is the interface between the store (one thread, never blocking) and disks. Three implementations pass one suite
-//! ([`conformance`]): [`FileDevice`] on files and raw block devices, [`MemoryDevice`], whose crashes lose and tear
-//! unsynced writes, and [`FaultyDevice`], which wraps either and injects faults. [`TimedDevice`] measures the latency
+//! (`conformance`): [`FileDevice`] on files and raw block devices, `MemoryDevice`, whose crashes lose and tear
+//! unsynced writes, and `FaultyDevice`, which wraps either and injects faults. [`TimedDevice`] measures the latency
 //! of any of them. Thread pools do the file IO, except for the reads that a data thread sends through its `io_uring`
 //! ([`Device::with_uring`]).
 //!
@@ -10,14 +10,17 @@
 //! failed.
 
 mod aligned;
+#[cfg(test)]
 pub mod conformance;
 mod direct;
 pub mod disk;
+#[cfg(test)]
 mod faulty;
 mod file;
 pub mod ground;
 mod label;
 mod lane;
+#[cfg(test)]
 mod memory;
 mod timed;
 mod uring;
@@ -32,11 +35,14 @@ use bytes::{Bytes, BytesMut};
 pub use self::{
     aligned::AlignedBuffer,
     disk::DiskLayout,
-    faulty::{Fault, FaultyDevice, Injected},
     file::{FileConfig, FileDevice},
     label::Label,
-    memory::{Lie, MemoryDevice, SECTORS, Unsynced},
     timed::{Meter, TimedDevice},
+};
+#[cfg(test)]
+pub use self::{
+    faulty::{Fault, FaultyDevice, Injected},
+    memory::{Lie, MemoryDevice, SECTORS, Unsynced},
 };
 
 /// Durable writes start and end on multiples of this: the unit of direct IO and of untorn writes.

@@ -62,6 +62,8 @@ use pflex_proto::{
 };
 use tokio::sync::mpsc;
 
+#[cfg(test)]
+pub use self::meta::MemoryMeta;
 use self::{
     chunk::Chunk,
     meta::Table as MetaTable,
@@ -75,7 +77,7 @@ pub use self::{
     config::RememberedConfig,
     error::{ApplyError, MetaError, OpenError, Poison, ReadError},
     layered::LayerSums,
-    meta::{Batch, Committed, LocalDb, MemoryMeta, MetaStore, Rows, Table},
+    meta::{Batch, Committed, LocalDb, MetaStore, Rows, Table},
     open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
     place::{Place, Viewer},
     read::Read,

@@ -1,12 +1,15 @@
 //! The part of `sds_local.db` that a device store needs: five tables of rows, read whole at open, changed by atomic
 //! synced batches. RocksDB in daemons, a map in memory in crash tests.
 
+#[cfg(test)]
 mod memory;
 mod rocks;
 
 use pflex_proto::ids::DeviceUuid;
 
-pub use self::{memory::MemoryMeta, rocks::LocalDb};
+#[cfg(test)]
+pub use self::memory::MemoryMeta;
+pub use self::rocks::LocalDb;
 use super::error::MetaError;
 
 /// A metadata table. Each device has its own key space in it.
