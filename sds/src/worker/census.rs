@@ -16,8 +16,8 @@ use pflex_proto::{
     pb::{DeviceCensus, VolumeCensus},
 };
 
-use super::worker::Worker;
-use crate::store::{Place, Viewer};
+use super::{env::Env, heads::Heads, merging::Merging};
+use crate::store::{Place, Store, Viewer};
 
 /// Single-layer chunk stacks scanned per tick, in about 0.1 ms (1 TiB a minute). Layered stacks cost more.
 const WORK_PER_TICK: usize = 1024;
@@ -51,48 +51,48 @@ struct Count {
     found: DeviceCensus,
 }
 
-impl Worker {
+impl Census {
     /// Advances the scan by one tick's work.
-    pub(super) fn count_places(&mut self) {
-        let Some(mut count) = self.census.running.take().or_else(|| self.begin_count()) else { return };
+    pub(super) fn tick(&mut self, env: &Env, store: &Store, heads: &Heads, merging: &mut Merging) {
+        let Some(mut count) = self.running.take().or_else(|| self.begin_scan(env, store, heads)) else { return };
         let mut work = 0;
-        for place in self.store.places(count.next) {
+        for place in store.places(count.next) {
             if work >= WORK_PER_TICK {
                 count.next = Bound::Included(place.id);
-                self.census.running = Some(count);
+                self.running = Some(count);
                 return;
             }
             work += count.add(place);
         }
         count.finish();
         for (tree, _) in count.found.trees.iter().filter(|(_, tree)| tree.unmerged_chunks > 0) {
-            self.merging.sweep_again(VtreeId(*tree));
+            merging.sweep_again(VtreeId(*tree));
         }
-        self.census.rest_ticks = REST_TICKS + count.map.volumes.len() / VOLUMES_PER_REST_TICK;
+        self.rest_ticks = REST_TICKS + count.map.volumes.len() / VOLUMES_PER_REST_TICK;
         if count.found.trees.values().any(|tree| tree.unmerged_chunks > 0) {
             // Force another scan: if all unmerged chunks are busy again, no store change would trigger a retry.
-            self.census.counted = Default::default();
+            self.counted = Default::default();
         }
-        self.counters.census.send_replace(count.found);
+        env.counters.census.send_replace(count.found);
     }
 
-    fn begin_count(&mut self) -> Option<Count> {
-        self.census.rest_ticks = self.census.rest_ticks.saturating_sub(1);
-        let (map, stats) = (Arc::clone(self.heads.map()), self.store.stats());
+    fn begin_scan(&mut self, env: &Env, store: &Store, heads: &Heads) -> Option<Count> {
+        self.rest_ticks = self.rest_ticks.saturating_sub(1);
+        let (map, stats) = (Arc::clone(heads.map()), store.stats());
         let present = (map.revision, stats.durable_groups);
-        if self.census.rest_ticks > 0 || self.census.counted == present {
+        if self.rest_ticks > 0 || self.counted == present {
             return None;
         }
-        self.census.counted = present;
+        self.counted = present;
         let mut volumes: HashMap<VtreeId, Vec<VolumeId>> = HashMap::new();
         for volume in
             map.volumes.values().take_while(|_| !map.trees.is_empty()).filter(|volume| !volume.layers.is_plain())
         {
             volumes.entry(volume.vtree).or_default().push(volume.id);
         }
-        let led: HashSet<PgId> = self.led_groups().collect();
-        let pool = map.devices.get(&self.own.device).and_then(|device| map.pools.get(&device.pool?));
-        let in_sync = map.pgs.values().filter(|config| config.member(self.own.device).is_some());
+        let led: HashSet<PgId> = heads.primary_pgs(env.own.device).collect();
+        let pool = map.devices.get(&env.own.device).and_then(|device| map.pools.get(&device.pool?));
+        let in_sync = map.pgs.values().filter(|config| config.member(env.own.device).is_some());
         let found = DeviceCensus {
             revision: map.revision.0,
             pgs: led.len() as u32,

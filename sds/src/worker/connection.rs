@@ -23,6 +23,14 @@ use crate::admission::ConnectionId;
 /// it catches up.
 pub(super) const MAX_UNSENT_BYTES: usize = 32 << 20;
 
+/// Payloads up to this size are copied out of the receive buffer, because a 4 KiB slice would pin all 128 KiB of it.
+const COPY_LIMIT: usize = 32 << 10;
+
+/// Returns a payload that can be kept for a long time without pinning a much larger buffer.
+pub(super) fn copied_if_small(payload: &Bytes) -> Bytes {
+    if payload.len() <= COPY_LIMIT { Bytes::copy_from_slice(payload) } else { payload.clone() }
+}
+
 /// A message from a connection's reader task to the event loop.
 #[derive(Debug)]
 pub(super) enum Incoming {

@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use pflex_common::net::data::{self, DataStream};
 use pflex_proto::{
     codec::Wire,
+    data::{Refusal, RefusalCode},
     frame::{FrameKind, TRACES_SINCE, TraceBytes},
     ids::{DeviceId, Member, ProcessId, SdcId},
 };
@@ -147,6 +148,11 @@ impl Connections {
         payload: Bytes,
     ) {
         self.push_traced(id, (kind, request_id), None, message, payload);
+    }
+
+    /// Queues the refusal of a request.
+    pub(super) fn refuse(&mut self, id: ConnectionId, request_id: u64, code: RefusalCode, why: String) {
+        self.push(id, FrameKind::Refusal, request_id, &Refusal { code, config: None, why }, Bytes::new());
     }
 
     /// Queues a frame with the trace context of a client request. The context is omitted for peers too old to know it.

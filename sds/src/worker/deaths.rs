@@ -6,7 +6,7 @@
 //! a firewall may reject connections, and an exiting process may close its listener before its last connection.
 //! Timeouts prove nothing.
 
-use std::{collections::HashMap, io, sync::Arc, time::Duration};
+use std::{collections::HashMap, io, time::Duration};
 
 use pflex_common::{
     frames::FramesError,
@@ -16,7 +16,12 @@ use pflex_proto::ids::{DeviceId, Incarnation, Member};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{connections::Party, worker::Worker};
+use super::{
+    connections::{Connections, Party},
+    env::Env,
+    links::Links,
+    pg_table::PgTable,
+};
 use crate::{
     admission::ConnectionId,
     replication::{Event, limits::LEASE_GRANTED},
@@ -81,42 +86,42 @@ pub(super) fn closed_by_peer(error: &FramesError) -> bool {
     matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof)
 }
 
-impl Worker {
+impl Deaths {
     /// Starts probing a peer device that closed connection `id`, because the peer may have died.
-    pub(super) fn suspect(&mut self, id: ConnectionId) {
-        let party = self.connections.get(id).map(|connection| connection.party);
+    pub(super) fn suspect(&mut self, env: &Env, connections: &Connections, id: ConnectionId) {
+        let party = connections.get(id).map(|connection| connection.party);
         let Some(Party::Replication(member) | Party::Lease(member)) = party else { return };
-        if self.deaths.tried.get(&member.device).is_some_and(|(tried, _)| *tried == member) {
+        if self.tried.get(&member.device).is_some_and(|(tried, _)| *tried == member) {
             return;
         }
-        let Some(at) = self.map.sds.get(&member.sds).and_then(|sds| sds.data.clone()) else { return };
-        self.deaths.try_whether_it_refuses(member, at);
+        let Some(at) = env.map.sds.get(&member.sds).and_then(|sds| sds.data.clone()) else { return };
+        self.try_whether_it_refuses(member, at);
     }
 
-    pub(super) fn on_refused(&mut self, member: Member) {
-        let tried = self.deaths.tried.remove(&member.device);
-        if tried.is_some_and(|(tried, _)| tried == member) && !self.links.reach(member) {
-            self.deaths.refused.insert(member.device, member);
-            self.learn_of_deaths();
+    pub(super) fn on_refused(&mut self, env: &Env, links: &Links, pgs: &mut PgTable, member: Member) {
+        let tried = self.tried.remove(&member.device);
+        if tried.is_some_and(|(tried, _)| tried == member) && !links.reach(member) {
+            self.refused.insert(member.device, member);
+            self.end_leases_of_dead_peers(env, pgs);
         }
     }
 
     /// Combines the map with this device's own probes to end the leases of dead peers.
-    pub(super) fn learn_of_deaths(&mut self) {
+    pub(super) fn end_leases_of_dead_peers(&self, env: &Env, pgs: &mut PgTable) {
         let mut news = false;
-        let map = Arc::clone(&self.map);
+        let map = &env.map;
         for (id, device) in map.devices.iter() {
             // Earlier incarnations have ended: the device's lock lets only one process at a time open it.
-            news |= self.leases.ended(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
+            news |= pgs.leases_mut().ended(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
             let proven = map.sds.get(&device.sds).is_some_and(|sds| sds.proven_dead);
-            let refused = self.deaths.refused.get(id).is_some_and(|member| member.incarnation == device.incarnation);
+            let refused = self.refused.get(id).is_some_and(|member| member.incarnation == device.incarnation);
             if proven && refused {
-                tracing::info!(device = %self.own.device, peer = %id, "the peer is proven dead; nobody waits for its leases");
-                news |= self.leases.ended(*id, device.incarnation);
+                tracing::info!(device = %env.own.device, peer = %id, "the peer is proven dead; nobody waits for its leases");
+                news |= pgs.leases_mut().ended(*id, device.incarnation);
             }
         }
         if news {
-            self.tell_all(|| Event::Tick { jitter: rand::random() });
+            pgs.broadcast(|| Event::Tick { jitter: rand::random() });
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Garbage collection of stale replicas: data on this device of a PG that is now placed on other devices.
 //!
-//! [`Departed`] is pure: its inputs are the map, the time and the PGs stored here. A replica is removed in these steps,
+//! The decisions depend only on the map, the time and the PGs stored here. A replica is removed in these steps,
 //! so that after a crash it is either complete with its configuration row, or has no row:
 //! 1. A map at least as new as this device's registration shows that the PG is neither placed nor in sync here, has a
 //!    primary, and has all its replicas in sync (otherwise the stale replica is an operator's last resort, and stays
@@ -24,11 +24,12 @@ use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PgId, Revision},
     pg::PgConfig,
 };
+use tokio::sync::mpsc;
 
-use super::{orphans::PURGE_BATCH, worker::Worker};
+use super::{env::Env, memory::Memory, orphans::PURGE_BATCH, pg_table::PgTable, resync::Resync};
 use crate::{
     replication::{Event, RoleName},
-    store::{Dropped, MetaError},
+    store::{Dropped, MetaError, Store},
 };
 
 /// How long a stale replica is kept. If the PG returns to this device meanwhile, the resync reuses the data.
@@ -76,6 +77,9 @@ enum Stage {
     Dropping,
 }
 
+/// The result of deleting a PG's configuration row.
+pub(super) type RowDeleted = (PgId, Result<(), MetaError>);
+
 /// Tracks the removal of this device's stale replicas.
 #[derive(Debug)]
 pub(super) struct Departed {
@@ -84,13 +88,21 @@ pub(super) struct Departed {
     registered: Revision,
     grace: Duration,
     stages: BTreeMap<PgId, Stage>,
+    /// Unbounded, but has one message per configuration row being deleted.
+    row_deleted: mpsc::UnboundedSender<RowDeleted>,
 }
 
 impl Departed {
     /// `rests` are the PGs for which the store found data but no configuration row when it was opened.
-    pub(super) fn new(own: DeviceId, registered: Revision, grace: Duration, rests: Vec<PgId>) -> Self {
+    pub(super) fn new(
+        own: DeviceId,
+        registered: Revision,
+        grace: Duration,
+        rests: Vec<PgId>,
+    ) -> (Self, mpsc::UnboundedReceiver<RowDeleted>) {
         let stages = rests.into_iter().map(|pg| (pg, Stage::Dropping)).collect();
-        Self { own, registered, grace, stages }
+        let (row_deleted, receiver) = mpsc::unbounded_channel();
+        (Self { own, registered, grace, stages, row_deleted }, receiver)
     }
 
     /// Returns whether the PG's configurations must be withheld because its replica here is partially deleted.
@@ -199,67 +211,72 @@ pub(super) fn rests(data: impl Iterator<Item = PgId>, rows: impl Iterator<Item =
     data.filter(|pg| !rows.contains(pg)).collect()
 }
 
-impl Worker {
+impl Departed {
     /// Scans for stale replicas and starts deleting the configuration rows of those whose grace period is over.
-    pub(super) fn look_for_departed(&mut self, now: MonotonicTime) {
-        let rows: HashMap<PgId, ClusterGeneration> = self.memory.rows().collect();
+    pub(super) fn scan(
+        &mut self,
+        env: &Env,
+        store: &mut Store,
+        pgs: &PgTable,
+        memory: &mut Memory,
+        resync: &Resync,
+        now: MonotonicTime,
+    ) {
+        let rows: HashMap<PgId, ClusterGeneration> = memory.rows().collect();
         // A row without data is deleted too; data without a row is already being deleted.
         let held = rows.into_iter().collect::<BTreeMap<_, _>>();
-        let stats = self.store.stats();
+        let stats = store.stats();
         let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::geometry::CHUNK_SIZE)) as u32;
-        let need = Need::of(stats.units_total, free_units, self.spare_units() as u32);
-        let map = std::sync::Arc::clone(&self.map);
-        for pg in self.departed.look(now, &map, &held, need) {
+        let need = Need::of(stats.units_total, free_units, resync.device_spare_units(store) as u32);
+        let map = &env.map;
+        for pg in self.look(now, map, &held, need) {
             let epoch = map.pgs.get(&pg).map(|config| config.epoch);
             // The new configuration may not be durable yet (S19), in which case the core still has its old role.
-            let left = self.slots.get(&pg).is_none_or(|slot| {
+            let left = pgs.get(&pg).is_none_or(|slot| {
                 let status = slot.core.status();
                 Some(status.epoch) == epoch && matches!(status.role, RoleName::Joiner | RoleName::Outside)
             });
             if !left {
-                self.departed.postpone(pg, now);
+                self.postpone(pg, now);
                 continue;
             }
-            tracing::info!(%pg, device = %self.own.device, "the group belongs to other devices now; its copy here goes");
-            self.memory.forget(pg);
-            let forgotten = self.forgotten.clone();
+            tracing::info!(%pg, device = %env.own.device, "the group belongs to other devices now; its copy here goes");
+            memory.forget(pg);
+            let forgotten = self.row_deleted.clone();
             // The receiver is gone if the event loop has ended.
-            self.store.forget_config(pg, Box::new(move |result| drop(forgotten.send((pg, result)))));
+            store.forget_config(pg, Box::new(move |result| drop(forgotten.send((pg, result)))));
         }
     }
 
     /// Handles the result of deleting a stale replica's configuration row. An error means that the database has failed.
-    pub(super) fn on_forgotten(&mut self, (pg, result): (PgId, Result<(), MetaError>)) {
+    pub(super) fn on_row_deleted(&mut self, store: &mut Store, pgs: &mut PgTable, (pg, result): RowDeleted) {
         match result {
             Ok(()) => {
-                if self.departed.forgotten(pg) {
+                if self.forgotten(pg) {
                     // A replication core created later must start empty.
-                    self.recovered.remove(&pg);
+                    pgs.discard_recovered(pg);
                 }
             }
-            Err(error) => self.store.could_not_remember(error),
+            Err(error) => store.could_not_remember(error),
         }
     }
 
     /// Deletes one batch of a stale replica's chunks. The caller has checked that no change is waiting for journal
-    /// space.
-    pub(super) fn drop_departed(&mut self) {
-        let Some(pg) = self.departed.next(&self.map) else { return };
-        match self.store.drop_some(pg, PURGE_BATCH) {
+    /// space. Returns the PG if its replica is now completely deleted.
+    pub(super) fn purge_batch(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable) -> Option<PgId> {
+        let pg = self.next(&env.map)?;
+        match store.drop_some(pg, PURGE_BATCH) {
             Ok(Dropped::Some | Dropped::Last) => {}
             Ok(Dropped::All) => {
-                tracing::info!(%pg, device = %self.own.device, "nothing is left of a copy that lost its place");
-                self.recovered.remove(&pg);
-                self.departed.dropped(pg);
-                self.events.push_back((pg, Event::Emptied));
-                // Apply the configuration that was withheld during the deletion.
-                if let Some(config) = self.map.pgs.get(&pg).cloned() {
-                    self.configure_if_concerned(pg, &config);
-                    self.remember(None);
-                }
+                tracing::info!(%pg, device = %env.own.device, "nothing is left of a copy that lost its place");
+                pgs.discard_recovered(pg);
+                self.dropped(pg);
+                pgs.push(pg, Event::Emptied);
+                return Some(pg);
             }
             Err(error) => tracing::warn!(%pg, %error, "a copy that lost its place is not dropped yet"),
         }
+        None
     }
 }
 
@@ -268,6 +285,7 @@ mod tests {
     use pflex_proto::pb;
 
     use super::*;
+    use crate::worker::departed::Departed;
 
     const GRACE: Duration = Duration::from_secs(60);
 
@@ -300,7 +318,7 @@ mod tests {
     }
 
     fn departed() -> Departed {
-        Departed::new(DeviceId(1), Revision(10), GRACE, Vec::new())
+        Departed::new(DeviceId(1), Revision(10), GRACE, Vec::new()).0
     }
 
     fn held(generation: u64) -> BTreeMap<PgId, ClusterGeneration> {
@@ -377,7 +395,7 @@ mod tests {
     #[test]
     fn half_a_copy_found_at_the_start_is_finished_once_a_new_map_allows() {
         let mut departed =
-            Departed::new(DeviceId(1), Revision(10), GRACE, rests([group()].into_iter(), [].into_iter()));
+            Departed::new(DeviceId(1), Revision(10), GRACE, rests([group()].into_iter(), [].into_iter())).0;
         assert!(departed.withholds(group()));
         let recovering = ClusterMap { recovering: true, ..map(10, 1, &[2, 3], &[2, 3]) };
         for not_yet in [map(9, 1, &[2, 3], &[2, 3]), recovering, ClusterMap::default(), map(10, 1, &[1, 2], &[1, 2])] {

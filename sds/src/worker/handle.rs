@@ -301,8 +301,8 @@ mod stuck_tests {
         let (_commands, commands) = mpsc::channel(1);
         let counters = Arc::new(DeviceCounters::default());
         let mut worker = Worker::new(config, Arc::clone(&counters), commands);
-        let (pg, own) = (PgId::default(), worker.own);
-        worker.slot(pg);
+        let (pg, own) = (PgId::default(), worker.env.own);
+        worker.pgs.get_or_create(&worker.links, pg);
         let config = |others: &[Member]| CoreConfig {
             pg,
             epoch: Epoch(1),
@@ -313,9 +313,9 @@ mod stuck_tests {
             forced: false,
             to_activate: false,
         };
-        worker.events.push_back((pg, Event::Config { config: config(&[]), joiners: Vec::new() }));
+        worker.pgs.push(pg, Event::Config { config: config(&[]), joiners: Vec::new() });
         worker.decide();
-        assert!(worker.slots[&pg].core.is_serving());
+        assert!(worker.pgs[&pg].core.is_serving());
         device.inject(Fault { kind: OpKind::WriteDurable, after: 0, within: None, injected: Injected::Error });
         let write = ClientWrite {
             request: RequestId(1),
@@ -333,7 +333,7 @@ mod stuck_tests {
             fua: false,
             trace: None,
         };
-        worker.events.push_back((pg, Event::Write(write)));
+        worker.pgs.push(pg, Event::Write(write));
         worker.decide();
         worker.publish();
         assert_eq!(counters.stuck(), None, "it is being written");
@@ -343,12 +343,12 @@ mod stuck_tests {
         }
         worker.decide();
         worker.publish();
-        assert!(worker.slots[&pg].core.status().failed);
+        assert!(worker.pgs[&pg].core.status().failed);
         assert_eq!(counters.stuck(), Some(1));
         // Once another replica is in sync, the PG is served without this one.
         let other = Member { device: DeviceId(2), ..own };
         let next = CoreConfig { epoch: Epoch(2), primary: Some(other.device), ..config(&[other]) };
-        worker.events.push_back((pg, Event::Config { config: next, joiners: Vec::new() }));
+        worker.pgs.push(pg, Event::Config { config: next, joiners: Vec::new() });
         worker.decide();
         worker.publish();
         assert_eq!(counters.stuck(), None);

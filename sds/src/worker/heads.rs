@@ -18,7 +18,7 @@ use pflex_common::map::{ClusterMap, VolumeInfo};
 use pflex_proto::{
     data::IoHeader,
     geometry::CHUNK_SIZE,
-    ids::{LayerId, VolumeId},
+    ids::{DeviceId, LayerId, PgId, VolumeId},
     pb,
     tree::View,
 };
@@ -150,6 +150,16 @@ impl Heads {
             return None;
         }
         Some(Head::of(self.layer(volume), self.view(io.volume)?))
+    }
+
+    /// Like [`Self::pass`], but a tree that has no layers in the `newest` map never waits.
+    pub(super) fn head_for(&mut self, newest: &ClusterMap, io: &IoHeader, writes: bool) -> Option<Head> {
+        if newest.trees.contains_key(&io.chunk.vtree) { self.pass(io, writes) } else { Some(Head::default()) }
+    }
+
+    /// Returns the PGs whose primary is `device` in the map in force.
+    pub(super) fn primary_pgs(&self, device: DeviceId) -> impl Iterator<Item = PgId> {
+        self.map.pgs.values().filter(move |config| config.primary == Some(device)).map(|config| config.pg)
     }
 
     /// Returns the view of a layered volume: the layers that it reads through.

@@ -6,7 +6,6 @@ use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pflex_common::{
-    clock::MonotonicTime,
     frames::{Frame, FrameQueue, FrameReader},
     net::{
         Endpoint,
@@ -24,8 +23,16 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    command::Report, connection::MAX_UNSENT_BYTES, connections::Party, effects::copied_if_small, slot::Slot, wire,
-    worker::Worker,
+    command::Report,
+    connection::{MAX_UNSENT_BYTES, copied_if_small},
+    connections::{Connections, Party},
+    deaths::Deaths,
+    env::Env,
+    pg_table::PgTable,
+    renewal::Renewal,
+    resync::Resync,
+    slot::Slot,
+    wire,
 };
 use crate::{
     admission::ConnectionId,
@@ -70,9 +77,12 @@ pub(super) struct Links {
     up: mpsc::Sender<LinkUp>,
     dialing: Dialing,
     dialing_targets: Dialing,
-    pub(super) targets: HashMap<DeviceId, ConnectionId>,
+    targets: HashMap<DeviceId, ConnectionId>,
     replication: HashMap<DeviceId, (Member, ConnectionId)>,
     leases: HashMap<DeviceId, (Member, ConnectionId)>,
+    /// In the simulator, messages to other replicas go here.
+    #[cfg(test)]
+    pub(super) tap: Option<Vec<Message<Payload>>>,
 }
 
 impl Links {
@@ -87,6 +97,8 @@ impl Links {
             targets: HashMap::new(),
             replication: HashMap::new(),
             leases: HashMap::new(),
+            #[cfg(test)]
+            tap: None,
         };
         (links, receiver)
     }
@@ -276,17 +288,26 @@ fn is_welcome(member: Member, known: Option<(SdsId, Incarnation)>, linked: Optio
     }
 }
 
-impl Worker {
+/// What a new link may touch.
+pub(super) struct LinkContext<'a> {
+    pub(super) env: &'a Env,
+    pub(super) connections: &'a mut Connections,
+    pub(super) pgs: &'a mut PgTable,
+    pub(super) deaths: &'a mut Deaths,
+    pub(super) renewal: &'a mut Renewal,
+}
+
+impl Links {
     /// Checks whether a link from this incarnation of a peer may be accepted.
-    pub(super) fn welcome(&self, member: Member) -> Result<(), String> {
-        let known = self.map.devices.get(&member.device).map(|device| (device.sds, device.incarnation));
-        let links = [&self.links.replication, &self.links.leases];
+    pub(super) fn check_peer(&self, env: &Env, member: Member) -> Result<(), String> {
+        let known = env.map.devices.get(&member.device).map(|device| (device.sds, device.incarnation));
+        let links = [&self.replication, &self.leases];
         let linked = links.iter().filter_map(|links| links.get(&member.device).map(|(linked, _)| *linked));
         is_welcome(member, known, linked.max_by_key(|linked| linked.incarnation))
     }
 
-    pub(super) fn on_link(&mut self, link: LinkUp) {
-        if let Err(why) = self.welcome(link.member) {
+    pub(super) fn on_link(&mut self, cx: &mut LinkContext<'_>, link: LinkUp) {
+        if let Err(why) = self.check_peer(cx.env, link.member) {
             // Dropping the link makes the dialer try again.
             return tracing::debug!(peer = %link.member, why, "a link is not taken");
         }
@@ -295,86 +316,88 @@ impl Worker {
             Purpose::Lease => Party::Lease(link.member),
             Purpose::Move => Party::MoveTarget(link.member.device),
         };
-        self.register((party, link.version), link.stream, link.leftover, Some(link.gone));
+        self.register(cx, (party, link.version), link.stream, link.leftover, Some(link.gone));
     }
 
     /// Takes a connection that uses protocol `version` into service, replacing any older link to the same peer.
     pub(super) fn register(
         &mut self,
+        cx: &mut LinkContext<'_>,
         (party, version): (Party, u16),
         stream: DataStream,
         leftover: BytesMut,
         gone: Option<tokio_util::sync::DropGuard>,
     ) -> ConnectionId {
-        let id = self.connections.open((party, version), stream, leftover, gone);
+        let id = cx.connections.open((party, version), stream, leftover, gone);
         match party {
             Party::Sdc { .. } | Party::MoveSource => {}
             Party::MoveTarget(device) => {
-                if let Some(old) = self.links.targets.insert(device, id) {
-                    self.close(old);
+                if let Some(old) = self.targets.insert(device, id) {
+                    self.close(cx.env, cx.connections, cx.pgs, old);
                 }
             }
             Party::Lease(member) => {
-                self.deaths.is_here(member);
-                if let Some((_, old)) = self.links.leases.insert(member.device, (member, id)) {
-                    self.close(old);
+                cx.deaths.is_here(member);
+                if let Some((_, old)) = self.leases.insert(member.device, (member, id)) {
+                    self.close(cx.env, cx.connections, cx.pgs, old);
                 }
-                self.renewal.want();
+                cx.renewal.want();
             }
             Party::Replication(member) => {
-                self.deaths.is_here(member);
+                cx.deaths.is_here(member);
                 // Close the old link first, so that the replication cores learn that its messages may have been lost.
-                if let Some((_, old)) = self.links.replication.get(&member.device).copied() {
-                    self.close(old);
+                if let Some((_, old)) = self.replication.get(&member.device).copied() {
+                    self.close(cx.env, cx.connections, cx.pgs, old);
                 }
-                self.links.replication.insert(member.device, (member, id));
-                self.tell_all(|| Event::PeerConnected(member));
+                self.replication.insert(member.device, (member, id));
+                cx.pgs.broadcast(|| Event::PeerConnected(member));
             }
         }
         id
     }
 
-    pub(super) fn close(&mut self, id: ConnectionId) {
-        let Some(party) = self.connections.close(id) else { return };
+    fn close(&mut self, env: &Env, connections: &mut Connections, pgs: &mut PgTable, id: ConnectionId) {
+        if let Some(party) = connections.close(id) {
+            self.on_closed(env, pgs, id, party);
+        }
+    }
+
+    /// Removes the link that used a closed connection.
+    pub(super) fn on_closed(&mut self, env: &Env, pgs: &mut PgTable, id: ConnectionId, party: Party) {
         match party {
-            Party::Sdc { .. } => self.sessions.close(id),
-            Party::MoveSource => {}
-            Party::MoveTarget(_) => self.links.targets.retain(|_, known| *known != id),
-            Party::Lease(member) => self.links.lease_down(member, id),
+            Party::Sdc { .. } | Party::MoveSource => {}
+            Party::MoveTarget(_) => self.targets.retain(|_, known| *known != id),
+            Party::Lease(member) => self.lease_down(member, id),
             Party::Replication(member) => {
-                if self.links.replication_down(member, id) {
-                    self.joiner_gone(member);
-                    self.tell_all(|| Event::PeerDisconnected(member));
+                if self.replication_down(member, id) {
+                    withdraw_join_proposals(env, pgs, member);
+                    pgs.broadcast(|| Event::PeerDisconnected(member));
                 }
             }
         }
     }
 
-    /// Withdraws the queued join proposals for a disconnected joiner. Writes wait for a joiner once its join is
-    /// proposed (S3), and proposals are batched before they are sent.
-    fn joiner_gone(&self, joiner: Member) {
-        let fills = |slot: &Slot| slot.core.status().joining.is_some_and(|(member, _)| member == joiner);
-        if self.slots.values().any(fills) {
-            let (reports, device) = (self.reports.clone(), self.own.device);
-            // Queued after the proposals that it withdraws.
-            tokio::task::spawn_local(async move { drop(reports.send(Report::JoinerGone { device, joiner }).await) });
-        }
-    }
-
     /// Sends a message to another replica, or drops it if there is no link to that incarnation.
-    pub(super) fn send(&mut self, message: &Message<Payload>) {
+    pub(super) fn send(
+        &mut self,
+        env: &Env,
+        connections: &mut Connections,
+        pgs: &mut PgTable,
+        resync: &mut Resync,
+        message: &Message<Payload>,
+    ) {
         #[cfg(test)]
         if let Some(tap) = &mut self.tap {
-            return tap.messages.push(message.clone());
+            return tap.push(message.clone());
         }
-        let Some(id) = self.links.replication_to(message.to) else { return };
+        let Some(id) = self.replication_to(message.to) else { return };
         if let Body::SyncChunk { image, .. } = &message.body {
             let data = image.runs.iter().filter_map(|run| run.fill.data());
             let bytes = data.map(|payload| payload.data.len() as u64).sum();
-            self.counters.resync_sent_bytes.fetch_add(bytes, Ordering::Relaxed);
-            self.resync.sent(bytes);
+            env.counters.resync_sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+            resync.sent(bytes);
         }
-        let Some(connection) = self.connections.get_mut(id) else { return };
+        let Some(connection) = connections.get_mut(id) else { return };
         if connection.version < wire::LAYERS_SINCE && wire::is_layered(&message.body) {
             // The peer will never answer, and will therefore be removed from the PG.
             return tracing::error!(peer = %message.to, pg = %message.pg, "a copy of volumes with snapshots is on a server of an older release, which knows no layers");
@@ -391,15 +414,23 @@ impl Worker {
         };
         let payload = wire::encode(message, &mut connection.trees, &mut body);
         let trace = if let Body::Write { write, .. } = &message.body { write.trace } else { None };
-        self.connections.push_traced(id, (FrameKind::Replication, 0), trace, &Encoded(body), payload);
-        let unsent = self.connections.get(id).map_or(0, |connection| connection.outgoing.unsent_bytes());
+        connections.push_traced(id, (FrameKind::Replication, 0), trace, &Encoded(body), payload);
+        let unsent = connections.get(id).map_or(0, |connection| connection.outgoing.unsent_bytes());
         if unsent > MAX_UNSENT_BYTES {
-            self.drop_peer(id, message.to, "it does not read what it is sent");
+            self.drop_peer(env, connections, pgs, id, message.to, "it does not read what it is sent");
         }
     }
 
-    pub(super) fn on_peer_frame(&mut self, id: ConnectionId, member: Member, frame: &Frame) {
-        let Some(connection) = self.connections.get_mut(id) else { return };
+    pub(super) fn on_frame(
+        &mut self,
+        env: &Env,
+        connections: &mut Connections,
+        pgs: &mut PgTable,
+        id: ConnectionId,
+        member: Member,
+        frame: &Frame,
+    ) {
+        let Some(connection) = connections.get_mut(id) else { return };
         let decoded = (frame.header.kind == FrameKind::Replication)
             .then(|| wire::decode(&frame.body, copied_if_small(&frame.payload), &mut connection.trees));
         let mut message = match decoded {
@@ -408,61 +439,70 @@ impl Worker {
             {
                 message
             }
-            Some(Ok(_)) => return self.drop_peer(id, member, "a message with a wrong sender or damaged data"),
-            Some(Err(error)) => return self.drop_peer(id, member, &error.to_string()),
-            None => return self.drop_peer(id, member, "a frame that has no place on a replication link"),
+            Some(Ok(_)) => {
+                return self.drop_peer(
+                    env,
+                    connections,
+                    pgs,
+                    id,
+                    member,
+                    "a message with a wrong sender or damaged data",
+                );
+            }
+            Some(Err(error)) => return self.drop_peer(env, connections, pgs, id, member, &error.to_string()),
+            None => {
+                return self.drop_peer(
+                    env,
+                    connections,
+                    pgs,
+                    id,
+                    member,
+                    "a frame that has no place on a replication link",
+                );
+            }
         };
         if let Body::Write { write, .. } = &mut message.body {
             write.trace = frame.trace.map(Context::to_bytes);
         }
-        self.slot(message.pg);
-        self.events.push_back((message.pg, Event::Message(message)));
+        pgs.get_or_create(self, message.pg);
+        pgs.push(message.pg, Event::Message(message));
     }
 
-    pub(super) fn on_lease_frame(&mut self, id: ConnectionId, member: Member, frame: &Frame) {
-        let message = match frame.message::<wire::LeaseMessage>() {
-            Ok(message) if frame.header.kind == FrameKind::Lease => message,
-            Ok(_) => return self.drop_peer(id, member, "a frame that has no place on a lease link"),
-            Err(error) => return self.drop_peer(id, member, &error.to_string()),
-        };
-        let now = self.time();
-        match message {
-            wire::LeaseMessage::Request(request) if request.from == member => {
-                let shared = self.slots.iter().filter_map(|(pg, slot)| {
-                    let config = self.map.pgs.get(pg)?;
-                    let shares = config.replicas.contains(&member.device) || config.member(member.device).is_some();
-                    Some((*pg, slot.core.epoch().filter(|_| shares)?))
-                });
-                if let Some(grant) = self.leases.grant(now, &request, shared.collect()) {
-                    self.connections.push(id, FrameKind::Lease, 0, &wire::LeaseMessage::Grant(grant), Bytes::new());
-                }
-            }
-            wire::LeaseMessage::Grant(grant) if grant.from == member => {
-                self.renewal.answered(member);
-                self.leases.granted(now, grant);
-            }
-            wire::LeaseMessage::Request(_) | wire::LeaseMessage::Grant(_) => {
-                self.drop_peer(id, member, "a lease message of another sender");
-            }
-        }
-    }
-
-    /// Sends lease requests to the peers that are due.
-    pub(super) fn ask_for_leases(&mut self, clock: MonotonicTime) {
-        let Some(whom) = self.renewal.begin(clock) else { return };
-        let now = self.time();
-        for (member, id) in self.links.lease_links() {
-            if !self.renewal.asks(clock, member, whom) {
-                continue;
-            }
-            let request = self.leases.request(now, member);
-            self.connections.push(id, FrameKind::Lease, 0, &wire::LeaseMessage::Request(request), Bytes::new());
-        }
-    }
-
-    fn drop_peer(&mut self, id: ConnectionId, member: Member, why: &str) {
+    pub(super) fn drop_peer(
+        &mut self,
+        env: &Env,
+        connections: &mut Connections,
+        pgs: &mut PgTable,
+        id: ConnectionId,
+        member: Member,
+        why: &str,
+    ) {
         tracing::warn!(peer = %member, why, "closing a link to a peer");
-        self.close(id);
+        self.close(env, connections, pgs, id);
+    }
+
+    /// Closes a link to the target of a volume move.
+    pub(super) fn close_target(&mut self, connections: &mut Connections, id: ConnectionId) {
+        if connections.close(id).is_some() {
+            self.targets.retain(|_, known| *known != id);
+        }
+    }
+
+    /// Makes the simulator's `targets` reachable, and captures the messages to other replicas in `tap`.
+    #[cfg(test)]
+    pub(super) fn simulate(&mut self, targets: HashMap<DeviceId, ConnectionId>) {
+        (self.targets, self.tap) = (targets, Some(Vec::new()));
+    }
+}
+
+/// Withdraws the queued join proposals for a disconnected joiner. Writes wait for a joiner once its join is
+/// proposed (S3), and proposals are batched before they are sent.
+fn withdraw_join_proposals(env: &Env, pgs: &PgTable, joiner: Member) {
+    let fills = |slot: &Slot| slot.core.status().joining.is_some_and(|(member, _)| member == joiner);
+    if pgs.slots().any(fills) {
+        let (reports, device) = (env.reports.clone(), env.own.device);
+        // Queued after the proposals that it withdraws.
+        tokio::task::spawn_local(async move { drop(reports.send(Report::JoinerGone { device, joiner }).await) });
     }
 }
 

@@ -14,11 +14,11 @@ use pflex_common::map::ClusterMap;
 use pflex_proto::ids::{ClusterGeneration, PgId};
 use tokio::sync::mpsc;
 
-use super::worker::Worker;
+use super::{env::Env, known_trees::KnownTrees};
 use crate::{
     payload::Payload,
     replication::Event,
-    store::{MetaError, RememberedConfig},
+    store::{MetaError, RememberedConfig, Sorting, Store},
 };
 
 /// The configuration events and rows collected from one map.
@@ -30,10 +30,10 @@ pub(super) struct Coming {
 
 /// The events and the map that take effect when a commit completes.
 #[derive(Debug, Default)]
-struct Waiting {
-    events: Vec<(PgId, Event<Payload>)>,
+pub(super) struct ConfigUpdate {
+    pub(super) events: Vec<(PgId, Event<Payload>)>,
     /// The map that the events came from; `None` for the reply to a proposal.
-    map: Option<Arc<ClusterMap>>,
+    pub(super) map: Option<Arc<ClusterMap>>,
 }
 
 /// The PG configurations that this device has persisted or is persisting.
@@ -43,19 +43,23 @@ pub(super) struct Memory {
     known: HashMap<PgId, RememberedConfig>,
     /// The PGs whose configuration row is on disk or being written.
     rows: HashSet<PgId>,
+    known_trees: KnownTrees,
     coming: Coming,
     /// Events waiting for their commit, oldest first.
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<ConfigUpdate>,
     /// One message for each map in `waiting`.
     done: mpsc::UnboundedSender<Result<(), MetaError>>,
 }
 
 impl Memory {
-    pub(super) fn new(known: Vec<(PgId, RememberedConfig)>) -> (Self, mpsc::UnboundedReceiver<Result<(), MetaError>>) {
+    pub(super) fn new(
+        known: Vec<(PgId, RememberedConfig)>,
+        known_trees: KnownTrees,
+    ) -> (Self, mpsc::UnboundedReceiver<Result<(), MetaError>>) {
         let (done, receiver) = mpsc::unbounded_channel();
         let known: HashMap<PgId, RememberedConfig> = known.into_iter().collect();
         let rows = known.keys().copied().collect();
-        (Self { known, rows, coming: Coming::default(), waiting: VecDeque::new(), done }, receiver)
+        (Self { known, rows, known_trees, coming: Coming::default(), waiting: VecDeque::new(), done }, receiver)
     }
 
     /// Returns whether this device has acted in a newer configuration, possibly in an earlier incarnation. A map from a
@@ -76,9 +80,7 @@ impl Memory {
             self.coming.to_remember.push((pg, known));
         }
     }
-}
 
-impl Memory {
     /// Returns the PGs that have a row, each with the cluster generation of its configuration.
     pub(super) fn rows(&self) -> impl Iterator<Item = (PgId, ClusterGeneration)> {
         self.rows.iter().filter_map(|pg| Some((*pg, self.known.get(pg)?.generation)))
@@ -86,7 +88,7 @@ impl Memory {
 
     /// Discards the events whose commits are still in flight, because every PG has a newer configuration.
     pub(super) fn withdraw(&mut self) {
-        self.waiting.iter_mut().for_each(|waiting| *waiting = Waiting::default());
+        self.waiting.iter_mut().for_each(|waiting| *waiting = ConfigUpdate::default());
     }
 
     /// Returns the newest known configuration of a PG.
@@ -108,36 +110,44 @@ impl Memory {
     pub(super) fn forget(&mut self, pg: PgId) {
         self.rows.remove(&pg);
     }
-}
 
-impl Worker {
-    /// Persists the configurations collected from a map or a proposal reply, then applies them.
-    pub(super) fn remember(&mut self, map: Option<Arc<ClusterMap>>) {
-        let Coming { events, to_remember } = std::mem::take(&mut self.memory.coming);
-        let trees = map.as_ref().map(|map| self.known_trees.follow(map, self.own.device)).unwrap_or_default();
-        if to_remember.is_empty() && trees.is_empty() && self.memory.waiting.is_empty() {
-            return self.act_in(Waiting { events, map });
+    /// Persists the configurations collected from a map or a proposal reply. Returns the update if it needs no
+    /// commit and can be applied at once.
+    pub(super) fn persist(
+        &mut self,
+        env: &Env,
+        store: &mut Store,
+        map: Option<Arc<ClusterMap>>,
+    ) -> Option<ConfigUpdate> {
+        let Coming { events, to_remember } = std::mem::take(&mut self.coming);
+        let trees = map.as_ref().map(|map| self.known_trees.follow(map, env.own.device)).unwrap_or_default();
+        if to_remember.is_empty() && trees.is_empty() && self.waiting.is_empty() {
+            return Some(ConfigUpdate { events, map });
         }
-        self.memory.waiting.push_back(Waiting { events, map });
-        let done = self.memory.done.clone();
+        self.waiting.push_back(ConfigUpdate { events, map });
+        let done = self.done.clone();
         // The receiver is gone if the event loop has ended.
-        self.store.remember_with_trees(&to_remember, &trees, Box::new(move |result| drop(done.send(result))));
+        store.remember_with_trees(&to_remember, &trees, Box::new(move |result| drop(done.send(result))));
+        None
     }
 
-    fn act_in(&mut self, Waiting { events, map }: Waiting) {
-        match map {
-            Some(map) => self.put_in_force(&map, events),
-            None => self.events.extend(events),
-        }
-    }
-
-    /// Handles the completion of the oldest commit.
-    pub(super) fn on_remembered(&mut self, result: Result<(), MetaError>) {
-        let waiting = self.memory.waiting.pop_front().unwrap_or_default();
+    /// Handles the completion of the oldest commit. Returns the update to apply.
+    pub(super) fn on_persisted(&mut self, store: &mut Store, result: Result<(), MetaError>) -> Option<ConfigUpdate> {
+        let waiting = self.waiting.pop_front().unwrap_or_default();
         match result {
-            Ok(()) => self.act_in(waiting),
+            Ok(()) => Some(waiting),
             // The replication cores stay in their current epochs, and the device goes out of service (I8).
-            Err(error) => self.store.could_not_remember(error),
+            Err(error) => {
+                store.could_not_remember(error);
+                None
+            }
         }
+    }
+
+    /// Returns configuration rows for the new child PGs, copied from their parents.
+    pub(super) fn child_rows(&self, into: Sorting, from: u32) -> Vec<(PgId, RememberedConfig)> {
+        let wholes = self.rows().filter_map(|(pg, _)| Some((pg, self.known(pg)?)));
+        let halves = wholes.flat_map(|(pg, known)| into.halves(pg, from).map(move |half| (half, known.clone())));
+        halves.filter(|(half, _)| self.known(*half).is_none()).collect()
     }
 }

@@ -14,8 +14,8 @@ use std::{
 use pflex_common::map::ClusterMap;
 use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, LayerId, PgId, Revision, VtreeId};
 
-use super::worker::Worker;
-use crate::replication::RequestId;
+use super::{env::Env, heads::Heads, pg_table::PgTable, requests::Requests, resync::Resync, sorting::PgSplit};
+use crate::{replication::RequestId, store::Store};
 
 /// Approximate number of chunk stacks merged per tick. Each costs one small journal record, as in a purge.
 const MERGED_PER_TICK: usize = 64;
@@ -57,100 +57,99 @@ impl Merging {
     pub(super) fn sweep_again(&mut self, tree: VtreeId) {
         self.due.insert(tree);
     }
-}
 
-impl Worker {
     /// Advances merging and compaction. Runs every tick.
-    pub(super) fn merge(&mut self) {
-        self.report_trees();
-        self.agree_on_trees();
-        if !self.may_tidy() {
+    pub(super) fn tick(&mut self, store: &mut Store, pgs: &PgTable, resync: &Resync, split: &PgSplit) {
+        if !split.allows_background_work(store) {
             return;
         }
-        if self.merging.sweeping.is_empty() {
-            self.merging.sweeping = std::mem::take(&mut self.merging.due);
+        if self.sweeping.is_empty() {
+            self.sweeping = std::mem::take(&mut self.due);
         }
-        let enough = self.store.stats().pending_changes + MERGED_PER_TICK as u64;
+        let enough = store.stats().pending_changes + MERGED_PER_TICK as u64;
         for _ in 0..SEEN_PER_TICK / MERGED_PER_TICK {
-            if self.merging.sweeping.is_empty() || self.store.stats().pending_changes >= enough {
+            if self.sweeping.is_empty() || store.stats().pending_changes >= enough {
                 break;
             }
-            self.merging.merged_to = self.merge_after(self.merging.merged_to, MERGED_PER_TICK, None);
-            if self.merging.merged_to.is_none() {
-                self.merging.sweeping.clear();
+            self.merged_to = self.merge_after(store, pgs, self.merged_to, MERGED_PER_TICK, None);
+            if self.merged_to.is_none() {
+                self.sweeping.clear();
             }
         }
-        if self.merging.compacted_to.is_some() {
-            self.compact();
+        if self.compacted_to.is_some() {
+            self.compact(store, resync, split);
         }
     }
 
     /// Continues compaction, or starts it if free whole units are scarce.
-    pub(super) fn compact(&mut self) {
-        self.store.set_spare_units(self.spare_units());
-        if self.may_tidy() && self.store.stats().layers > 0 {
-            self.merging.compacted_to = self.store.compact_some(self.merging.compacted_to, SEEN_PER_TICK);
+    pub(super) fn compact(&mut self, store: &mut Store, resync: &Resync, split: &PgSplit) {
+        store.set_spare_units(resync.device_spare_units(store));
+        if split.allows_background_work(store) && store.stats().layers > 0 {
+            self.compacted_to = store.compact_some(self.compacted_to, SEEN_PER_TICK);
         }
     }
 
     /// Merges a chunk stack ahead of a replicated write (L14). A primary that has already merged the stack reserves no
     /// space for overwriting a merged block, so a replica that lags must merge first.
-    pub(super) fn merge_before_write(&mut self, place: ChunkId) {
-        let tree = self.merging.agreed.trees.get(&place.vtree);
-        if tree.zip(self.store.place(place)).is_some_and(|(tree, found)| found.is_unmerged(&tree.layers)) {
+    pub(super) fn merge_before_write(&self, store: &mut Store, pgs: &PgTable, place: ChunkId) {
+        let tree = self.agreed.trees.get(&place.vtree);
+        if tree.zip(store.place(place)).is_some_and(|(tree, found)| found.is_unmerged(&tree.layers)) {
             let before = match place.index.0.checked_sub(1) {
                 Some(index) => ChunkId { index: ChunkIndex(index), ..place },
                 None => ChunkId { vtree: VtreeId(place.vtree.0.saturating_sub(1)), layer: LayerId(u32::MAX), ..place },
             };
-            self.merge_after(Some(before), 1, Some(place.vtree));
+            self.merge_after(store, pgs, Some(before), 1, Some(place.vtree));
         }
     }
 
     /// Merges the next chunk stacks of tree `only`, or else of the current scan. Returns the last one visited; `None`
     /// at the end.
-    fn merge_after(&mut self, after: Option<ChunkId>, most: usize, only: Option<VtreeId>) -> Option<ChunkId> {
-        let Merging { agreed, sweeping, .. } = &self.merging;
+    fn merge_after(
+        &self,
+        store: &mut Store,
+        pgs: &PgTable,
+        after: Option<ChunkId>,
+        most: usize,
+        only: Option<VtreeId>,
+    ) -> Option<ChunkId> {
+        let Merging { agreed, sweeping, .. } = self;
         let wanted = |id: &VtreeId| only.map_or_else(|| sweeping.contains(id), |only| only == *id);
         let trees = |id| agreed.trees.get(&id).filter(|_| wanted(&id)).map(|tree| tree.layers.as_ref());
-        let stays = |pg: PgId, place| self.slots.get(&pg).is_some_and(|slot| !slot.core.may_merge(place));
+        let stays = |pg: PgId, place| pgs.get(&pg).is_some_and(|slot| !slot.core.may_merge(place));
         // This fails only if the device is out of service, which is reported elsewhere.
-        self.store.merge_some(trees, stays, after, most).ok().flatten()
+        store.merge_some(trees, stays, after, most).ok().flatten()
     }
 
-    fn may_tidy(&self) -> bool {
-        self.store.stats().waiting_changes == 0 && self.store.poison().is_none() && self.unsorted.is_none()
-    }
-
-    /// Steps 1 and 2.
-    fn report_trees(&mut self) {
-        if self.merging.draining.is_none() && std::mem::take(&mut self.merging.has_news) {
-            self.merging.draining = Some((self.heads.map().revision, self.pending.next_id()));
+    /// Steps 1 and 2. Runs every tick.
+    pub(super) fn report_trees(&mut self, env: &Env, heads: &Heads, requests: &mut Requests) {
+        if self.draining.is_none() && std::mem::take(&mut self.has_news) {
+            self.draining = Some((heads.map().revision, requests.next_id()));
         }
-        let Some((revision, last)) = self.merging.draining else { return };
-        if self.pending.ids().all(|request| request > last || self.gate.holds(request)) {
-            self.merging.draining = None;
-            self.counters.layers.send_modify(|layers| layers.trees_revision = revision.0);
+        let Some((revision, last)) = self.draining else { return };
+        if requests.pending().ids().all(|request| request > last || requests.gate().holds(request)) {
+            self.draining = None;
+            env.counters.layers.send_modify(|layers| layers.trees_revision = revision.0);
         }
     }
 
-    /// Step 3.
-    fn agree_on_trees(&mut self) {
-        let (map, merging) = (self.heads.map(), &mut self.merging);
+    /// Step 3. Runs every tick.
+    pub(super) fn agree_on_trees(&mut self, env: &Env, heads: &Heads, pgs: &PgTable) {
+        let map = heads.map();
         // After an MDM restore, late reports may replace a pool's trees for as long as the pool is not served (L13).
-        let is_served = || self.slots.keys().any(|pg| map.pgs.get(pg).is_some_and(|it| it.primary.is_some()));
-        if merging.candidate.is_none() && !map.trees.is_same(&merging.agreed.trees) && is_served() {
+        let is_served = || pgs.ids().any(|pg| map.pgs.get(pg).is_some_and(|it| it.primary.is_some()));
+        if self.candidate.is_none() && !map.trees.is_same(&self.agreed.trees) && is_served() {
             let newest = map.trees.values().map(|tree| tree.changed).max().unwrap_or_default();
-            merging.candidate = Some((Arc::clone(map), newest));
+            self.candidate = Some((Arc::clone(map), newest));
         }
-        let pool = map.devices.get(&self.own.device).and_then(|device| device.pool);
+        let pool = map.devices.get(&env.own.device).and_then(|device| device.pool);
         let of_pool = map.devices.values().filter(|device| device.pool == pool).map(|device| device.id);
-        let primaries = self.slots.keys().filter_map(|pg| map.pgs.get(pg)?.primary);
+        let primaries = pgs.ids().filter_map(|pg| map.pgs.get(pg)?.primary);
         let mut serving = of_pool.filter(|device| map.device_alive(*device)).chain(primaries);
-        let reported = |device: DeviceId| Revision(merging.reported.get(&device.0).copied().unwrap_or(0));
-        let passed = merging.candidate.take_if(|(_, newest)| serving.all(|device| reported(device) >= *newest));
+        let reported = |device: DeviceId| Revision(self.reported.get(&device.0).copied().unwrap_or(0));
+        let passed = self.candidate.take_if(|(_, newest)| serving.all(|device| reported(device) >= *newest));
         if let Some((agreed, _)) = passed {
-            merging.due.extend(agreed.trees.changed_since(&merging.agreed.trees));
-            merging.agreed = agreed;
+            self.due.extend(agreed.trees.changed_since(&self.agreed.trees));
+            self.agreed = agreed;
         }
     }
 }

@@ -1,11 +1,13 @@
-//! Schedules lease requests to other replicas: periodically, and soon after a change.
+//! The lease protocol between replicas: requests leases periodically and soon after a change, and answers requests.
 
 use std::{collections::HashMap, time::Duration};
 
-use pflex_common::clock::MonotonicTime;
-use pflex_proto::ids::Member;
+use bytes::Bytes;
+use pflex_common::{clock::MonotonicTime, frames::Frame};
+use pflex_proto::{frame::FrameKind, ids::Member};
 
-use crate::replication::limits;
+use super::{connections::Connections, env::Env, links::Links, pg_table::PgTable, wire};
+use crate::{admission::ConnectionId, replication::limits};
 
 /// Minimum interval between two rounds of lease requests.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -78,6 +80,65 @@ impl Renewal {
     pub(super) fn pause(&self) -> Option<Duration> {
         self.wanted.map(|_| PAUSE.saturating_sub(MonotonicTime::now().since(self.last)))
     }
+
+    /// Sends lease requests to the peers that are due.
+    pub(super) fn request_leases(
+        &mut self,
+        env: &Env,
+        links: &Links,
+        connections: &mut Connections,
+        pgs: &mut PgTable,
+        clock: MonotonicTime,
+    ) {
+        let Some(whom) = self.begin(clock) else { return };
+        let now = env.time();
+        for (member, id) in links.lease_links() {
+            if !self.asks(clock, member, whom) {
+                continue;
+            }
+            let request = pgs.leases_mut().request(now, member);
+            connections.push(id, FrameKind::Lease, 0, &wire::LeaseMessage::Request(request), Bytes::new());
+        }
+    }
+
+    /// Grants a peer's lease request, or records its grant. After an error the caller must close the link.
+    pub(super) fn on_frame(
+        &mut self,
+        env: &Env,
+        connections: &mut Connections,
+        pgs: &mut PgTable,
+        id: ConnectionId,
+        member: Member,
+        frame: &Frame,
+    ) -> Result<(), String> {
+        let message = match frame.message::<wire::LeaseMessage>() {
+            Ok(message) if frame.header.kind == FrameKind::Lease => message,
+            Ok(_) => return Err("unexpected frame on a lease link".to_owned()),
+            Err(error) => return Err(error.to_string()),
+        };
+        let now = env.time();
+        match message {
+            wire::LeaseMessage::Request(request) if request.from == member => {
+                let shared = pgs.iter().filter_map(|(pg, slot)| {
+                    let config = env.map.pgs.get(pg)?;
+                    let shares = config.replicas.contains(&member.device) || config.member(member.device).is_some();
+                    Some((*pg, slot.core.epoch().filter(|_| shares)?))
+                });
+                let shared = shared.collect();
+                if let Some(grant) = pgs.leases_mut().grant(now, &request, shared) {
+                    connections.push(id, FrameKind::Lease, 0, &wire::LeaseMessage::Grant(grant), Bytes::new());
+                }
+            }
+            wire::LeaseMessage::Grant(grant) if grant.from == member => {
+                self.answered(member);
+                pgs.leases_mut().granted(now, grant);
+            }
+            wire::LeaseMessage::Request(_) | wire::LeaseMessage::Grant(_) => {
+                return Err("lease message from the wrong sender".to_owned());
+            }
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -85,6 +146,7 @@ mod tests {
     use pflex_proto::ids::{DeviceId, Incarnation, SdsId};
 
     use super::*;
+    use crate::worker::renewal::Renewal;
 
     #[test]
     fn who_does_not_answer_is_asked_less_often_unless_something_changed() {

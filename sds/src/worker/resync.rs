@@ -14,9 +14,16 @@ use std::{
     time::Duration,
 };
 
-use pflex_proto::{geometry::CHUNK_SIZE, ids::PgId, rebuild::RebuildMode, rebuild::RebuildPolicy};
+use pflex_proto::{
+    geometry::CHUNK_SIZE,
+    ids::PgId,
+    rebuild::{RebuildMode, RebuildPolicy},
+};
 
-use crate::replication::{Demand, Time};
+use crate::{
+    replication::{Demand, Time},
+    store::Store,
+};
 
 /// A device counts as idle after this long without a client request.
 const QUIET: Duration = Duration::from_millis(500);
@@ -61,6 +68,17 @@ impl Resync {
     /// rebuilt here.
     pub(super) fn spare_units(&self, of: u32) -> usize {
         (u64::from(of) * u64::from(self.policy.spare_percent) / 100) as usize
+    }
+
+    /// Returns how many of the store's units are withheld from clients.
+    pub(super) fn device_spare_units(&self, store: &Store) -> usize {
+        self.spare_units(store.stats().units_total)
+    }
+
+    /// Returns how many units a client write must leave free.
+    pub(super) fn units_withheld_from_clients(&self, store: &Store, may_use_spare: bool) -> usize {
+        let spare = self.device_spare_units(store);
+        if may_use_spare { spare / 2 } else { spare }
     }
 
     /// Records that a client read or write was executed.
@@ -148,6 +166,7 @@ mod tests {
     use pflex_proto::ids::{PgIndex, PoolId};
 
     use super::*;
+    use crate::worker::resync::Resync;
 
     const CHUNK: u64 = 1 << 20;
     const WANTS: Demand = Demand { syncing: 0, wants: true };

@@ -16,10 +16,10 @@ use pflex_proto::{
     ids::{ChunkId, PgId},
 };
 
-use super::{effects::Fetched, worker::Worker};
+use super::{env::Env, pg_table::PgTable, sorting::PgSplit};
 use crate::{
-    replication::{Event, LayerBlock, Round, ScrubOutcome, Sums, Time, VerifiedChunk},
-    store::{BlockRange, Sorting, was},
+    replication::{Event, ScrubOutcome, Time},
+    store::{Sorting, Store, was},
 };
 
 /// Delay before rechecking replicas that seem to differ: the chunk's volume may be in the middle of deletion.
@@ -115,7 +115,7 @@ impl Scrub {
     }
 
     /// Applies an order. A new pass number resets the progress; the rate may change within a pass.
-    fn take(&mut self, order: Option<ScrubOrder>) {
+    pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
             let unreadable = std::mem::take(&mut self.unreadable);
             *self = Self { unreadable, asked: self.asked, completed: self.completed, ..Self::default() };
@@ -154,200 +154,149 @@ impl Scrub {
             self.again.push_back((asked, at));
         }
     }
-}
-
-impl Worker {
-    pub(super) fn on_scrub_order(&mut self, order: Option<ScrubOrder>) {
-        self.scrub.take(order);
-    }
 
     /// Starts checking the next chunk if one is due. Runs every tick.
-    pub(super) fn scrub_next(&mut self) {
-        let now = self.time();
-        self.note_load();
-        if self.scrub.asked.is_some_and(|asked| now.since(asked.since) > PATIENCE) {
-            self.scrub.asked = None;
+    pub(super) fn tick(&mut self, env: &Env, store: &Store, pgs: &mut PgTable, split: &PgSplit) {
+        let now = env.time();
+        self.sample_load(env);
+        if self.asked.is_some_and(|asked| now.since(asked.since) > PATIENCE) {
+            self.asked = None;
         }
-        self.scrub.look_again(now);
-        let rate = self.scrub.order.map_or(USUAL_RATE, |order| order.bytes_per_second);
-        if self.scrub.asked.is_none()
-            && now >= self.scrub.next_at
-            && !((self.scrub.busy || self.is_filling()) && now.since(self.scrub.last_at) < BUSY_WAIT)
-            && self.store.poison().is_none()
-            && !self.is_paused()
+        self.look_again(now);
+        let rate = self.order.map_or(USUAL_RATE, |order| order.bytes_per_second);
+        if self.asked.is_none()
+            && now >= self.next_at
+            && !((self.busy || is_resyncing(env)) && now.since(self.last_at) < BUSY_WAIT)
+            && store.poison().is_none()
+            && !split.is_paused()
         {
-            if self.scrub.order.is_some() {
-                self.choose_group();
+            if self.order.is_some() {
+                self.choose_pg(env, store, pgs);
             }
             // Skip the recheck of a suspected mismatch if the volume has been deleted.
-            let picked = self.scrub.pick(now);
-            if let Some(asked) = picked.filter(|asked| !asked.confirmed || self.is_wanted(asked.chunk)) {
-                (self.scrub.asked, self.scrub.last_at) = (Some(asked), now);
-                let cost = if self.store.has_unit(asked.chunk) { u64::from(CHUNK_SIZE) } else { 4096 };
+            let picked = self.pick(now);
+            if let Some(asked) = picked.filter(|asked| !asked.confirmed || is_in_use(env, asked.chunk)) {
+                (self.asked, self.last_at) = (Some(asked), now);
+                let cost = if store.has_unit(asked.chunk) { u64::from(CHUNK_SIZE) } else { 4096 };
                 let nanos = (cost * 1_000_000_000).checked_div(rate).unwrap_or(0);
-                self.scrub.next_at = now.plus(Duration::from_nanos(nanos));
+                self.next_at = now.plus(Duration::from_nanos(nanos));
                 let Asked { pg, chunk, confirmed, .. } = asked;
-                self.events.push_back((pg, Event::Scrub { chunk, confirmed }));
+                pgs.push(pg, Event::Scrub { chunk, confirmed });
             }
         }
-        self.publish_scrub();
-    }
-
-    /// Returns whether a resync from or to this device is running. A resync may never finish (paused policy, unreadable
-    /// chunk), so it only slows a scrub and does not stop it.
-    fn is_filling(&self) -> bool {
-        self.counters.pgs_joining.load(Ordering::Relaxed) > 0
-            || self.counters.resync_left_bytes.load(Ordering::Relaxed) > 0
+        self.publish(env, store);
     }
 
     /// Records whether clients kept the device busy since the last tick.
-    fn note_load(&mut self) {
-        let completed = self.counters.completed.load(Ordering::Relaxed);
-        self.scrub.busy = completed.saturating_sub(self.scrub.completed) > BUSY_IOS;
-        self.scrub.completed = completed;
-    }
-
-    /// Returns whether this device is the PG's primary and so must scrub it, now or once the epoch is open. Uses the
-    /// map, because replication cores have no role during a PG split.
-    fn leads(&self, pg: PgId) -> bool {
-        self.map.pgs.get(&pg).is_some_and(|config| config.primary == Some(self.own.device))
-    }
-
-    /// Returns whether any volume still uses the chunk's tree. Replicas purge a deleted tree at their own pace, so
-    /// differences between them are expected and harmless.
-    fn is_wanted(&self, chunk: ChunkId) -> bool {
-        self.map.volumes.values().any(|volume| volume.vtree == chunk.vtree)
+    fn sample_load(&mut self, env: &Env) {
+        let completed = env.counters.completed.load(Ordering::Relaxed);
+        self.busy = completed.saturating_sub(self.completed) > BUSY_IOS;
+        self.completed = completed;
     }
 
     /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
     /// scrubs all of it, and this device starts over if the role returns.
-    fn choose_group(&mut self) {
-        if let Some(pg) = self.scrub.current.as_ref().map(|(pg, _)| *pg).filter(|pg| !self.leads(*pg)) {
-            self.scrub.current = None;
-            self.scrub.again.retain(|(asked, _)| asked.pg != pg);
+    fn choose_pg(&mut self, env: &Env, store: &Store, pgs: &PgTable) {
+        if let Some(pg) = self.current.as_ref().map(|(pg, _)| *pg).filter(|pg| !is_primary(env, *pg)) {
+            self.current = None;
+            self.again.retain(|(asked, _)| asked.pg != pg);
         }
-        if self.scrub.current.as_ref().is_some_and(|(_, left)| !left.is_empty()) || !self.scrub.again.is_empty() {
+        if self.current.as_ref().is_some_and(|(_, left)| !left.is_empty()) || !self.again.is_empty() {
             return;
         }
-        if let Some((pg, _)) = self.scrub.current.take() {
-            self.scrub.done.insert(pg);
+        if let Some((pg, _)) = self.current.take() {
+            self.done.insert(pg);
         }
         let leads = |(pg, slot): (&PgId, &super::slot::Slot)| {
-            (slot.core.is_serving() && !self.scrub.done.contains(pg)).then_some(*pg)
+            (slot.core.is_serving() && !self.done.contains(pg)).then_some(*pg)
         };
-        if let Some(pg) = self.slots.iter().filter_map(leads).min() {
-            let chunks = self.store.versions(pg, None);
-            self.scrub.current = Some((pg, chunks.into_iter().map(|entry| entry.chunk).collect()));
+        if let Some(pg) = pgs.iter().filter_map(leads).min() {
+            let chunks = store.versions(pg, None);
+            self.current = Some((pg, chunks.into_iter().map(|entry| entry.chunk).collect()));
         }
     }
 
-    pub(super) fn on_scrubbed(&mut self, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {
-        let Some(asked) = self.scrub.asked.take_if(|asked| (asked.pg, asked.chunk) == (pg, chunk)) else { return };
-        let now = self.time();
+    pub(super) fn on_checked(&mut self, env: &Env, store: &Store, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {
+        let Some(asked) = self.asked.take_if(|asked| (asked.pg, asked.chunk) == (pg, chunk)) else { return };
+        let now = env.time();
         let again = Asked { tries: asked.tries + 1, ..asked };
         // The chunk was purged with its volume meanwhile.
-        if self.store.chunk(chunk).is_none() {
-            self.scrub.can_read(chunk);
+        if store.chunk(chunk).is_none() {
+            self.can_read(chunk);
             return;
         }
         match outcome {
-            ScrubOutcome::Busy => self.scrub.come_back(again, now.plus(COME_BACK)),
-            ScrubOutcome::Suspect if !self.is_wanted(chunk) => {}
+            ScrubOutcome::Busy => self.come_back(again, now.plus(COME_BACK)),
+            ScrubOutcome::Suspect if !is_in_use(env, chunk) => {}
             ScrubOutcome::Suspect => {
-                tracing::warn!(%pg, device = %self.own.device, %chunk, "copies seem to differ; they are compared once more");
-                self.scrub.come_back(Asked { confirmed: true, ..again }, now.plus(SECOND_LOOK));
+                tracing::warn!(%pg, device = %env.own.device, %chunk, "copies seem to differ; they are compared once more");
+                self.come_back(Asked { confirmed: true, ..again }, now.plus(SECOND_LOOK));
             }
             // The PG's new primary scrubs the chunk.
-            ScrubOutcome::Interrupted if !self.leads(pg) => {}
-            ScrubOutcome::Interrupted => self.scrub.come_back(again, now.plus(SECOND_LOOK)),
+            ScrubOutcome::Interrupted if !is_primary(env, pg) => {}
+            ScrubOutcome::Interrupted => self.come_back(again, now.plus(SECOND_LOOK)),
             ScrubOutcome::Checked(found) => {
-                self.scrub.checked += 1;
+                self.checked += 1;
                 if found.bad_here == 0 {
-                    self.scrub.unreadable.remove(&chunk);
+                    self.unreadable.remove(&chunk);
                 }
                 let bad = found.bad_here + found.bad_elsewhere;
-                self.scrub.bad_blocks += bad as u64;
-                self.scrub.mismatches += found.differing as u64;
+                self.bad_blocks += bad as u64;
+                self.mismatches += found.differing as u64;
                 if bad > 0 {
-                    tracing::warn!(%pg, device = %self.own.device, %chunk, bad_here = found.bad_here, bad_elsewhere = found.bad_elsewhere, "a scrub found blocks that cannot be read");
-                    self.counters.scrub_bad_blocks.fetch_add(bad as u64, Ordering::Relaxed);
+                    tracing::warn!(%pg, device = %env.own.device, %chunk, bad_here = found.bad_here, bad_elsewhere = found.bad_elsewhere, "a scrub found blocks that cannot be read");
+                    env.counters.scrub_bad_blocks.fetch_add(bad as u64, Ordering::Relaxed);
                 }
                 if found.differing > 0 {
-                    tracing::error!(%pg, device = %self.own.device, %chunk, copies = found.differing, "critical: sound copies differed under one version; they were made equal to the primary's");
-                    self.counters.scrub_mismatches.fetch_add(found.differing as u64, Ordering::Relaxed);
+                    tracing::error!(%pg, device = %env.own.device, %chunk, copies = found.differing, "critical: sound copies differed under one version; they were made equal to the primary's");
+                    env.counters.scrub_mismatches.fetch_add(found.differing as u64, Ordering::Relaxed);
                 }
             }
         }
     }
 
     /// Publishes the scrub counters. Also called for each new map, before its revision is confirmed.
-    pub(super) fn publish_scrub(&mut self) {
+    pub(super) fn publish(&mut self, env: &Env, store: &Store) {
         // The new primary reports the unreadable chunks of a PG that has moved. A new epoch with the same primary
         // changes nothing, nor does the core's lack of a role during a PG split.
-        let Self { scrub, map, own, store, .. } = self;
+        let Env { map, own, .. } = env;
         let leads = |config: &std::sync::Arc<pflex_proto::pg::PgConfig>| config.primary == Some(own.device);
-        scrub.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(leads));
-        let pass = scrub.order.map_or(0, |order| order.pass);
+        self.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(leads));
+        let pass = self.order.map_or(0, |order| order.pass);
         // Until the store has been split as the map says, look up the parent PG.
         let whole = |pg: PgId| store.sorting_of(pg.pool).map_or(pg, |known| was(pg, known.pg_count));
         // Use the map, not the cores' roles: a heartbeat's scrub status refers to the map revision that it confirms.
         let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg::PgConfig>)| {
-            config.primary == Some(own.device) && !scrub.done.contains(&whole(*pg))
+            config.primary == Some(own.device) && !self.done.contains(&whole(*pg))
         };
-        let done = pass > 0 && scrub.left() == 0 && !map.pgs.iter().any(open);
-        let counters = &self.counters;
-        counters.unreadable_chunks.store(scrub.unreadable.len() as u64, Ordering::Relaxed);
-        counters.scrub_pass_bad_blocks.store(scrub.bad_blocks, Ordering::Relaxed);
-        counters.scrub_pass_mismatches.store(scrub.mismatches, Ordering::Relaxed);
-        counters.scrubbed_chunks.store(scrub.checked, Ordering::Relaxed);
-        counters.scrub_left_chunks.store(scrub.left() as u64, Ordering::Relaxed);
+        let done = pass > 0 && self.left() == 0 && !map.pgs.iter().any(open);
+        let counters = &env.counters;
+        counters.unreadable_chunks.store(self.unreadable.len() as u64, Ordering::Relaxed);
+        counters.scrub_pass_bad_blocks.store(self.bad_blocks, Ordering::Relaxed);
+        counters.scrub_pass_mismatches.store(self.mismatches, Ordering::Relaxed);
+        counters.scrubbed_chunks.store(self.checked, Ordering::Relaxed);
+        counters.scrub_left_chunks.store(self.left() as u64, Ordering::Relaxed);
         counters.scrub_done.store(done, Ordering::Relaxed);
         counters.scrub_pass.store(pass, Ordering::Release);
     }
+}
 
-    /// Reads a whole chunk for a scrub, run by this device or by another replica. Version, checksums and data are from
-    /// the same instant, regardless of concurrent writes.
-    pub(super) fn verify(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
-        let (version, sums) = self.stored(chunk);
-        let read = self.store.read(chunk, BlockRange::WHOLE);
-        let fetched = self.fetched.clone();
-        tokio::task::spawn_local(async move {
-            let fetched_now = match read.await {
-                Ok(_) => {
-                    let verified = VerifiedChunk { version, sums, bad: Vec::new() };
-                    Fetched::Found { pg, found: Event::Verified { round, chunk, verified } }
-                }
-                Err(_) => Fetched::Unsound { pg, round, chunk },
-            };
-            // The receiver is gone if the event loop has ended.
-            drop(fetched.send(fetched_now));
-        });
-    }
+/// Returns whether a resync from or to this device is running. A resync may never finish (paused policy, unreadable
+/// chunk), so it only slows a scrub and does not stop it.
+fn is_resyncing(env: &Env) -> bool {
+    env.counters.pgs_joining.load(Ordering::Relaxed) > 0 || env.counters.resync_left_bytes.load(Ordering::Relaxed) > 0
+}
 
-    /// Reads each block of a chunk separately to find the unreadable ones.
-    pub(super) fn verify_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
-        let (version, sums) = self.stored(chunk);
-        let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
-        let reads: Vec<_> = BlockRange::WHOLE.blocks().filter_map(one).collect();
-        let fetched = self.fetched.clone();
-        tokio::task::spawn_local(async move {
-            let mut bad = Vec::new();
-            for (block, read) in reads {
-                if read.await.is_err() {
-                    bad.push(LayerBlock::of_base(block));
-                }
-            }
-            let verified = VerifiedChunk { version, sums, bad };
-            let found = Event::Verified { round, chunk, verified };
-            // The receiver is gone if the event loop has ended.
-            drop(fetched.send(Fetched::Found { pg, found }));
-        });
-    }
+/// Returns whether this device is the PG's primary and so must scrub it, now or once the epoch is open. Uses the
+/// map, because replication cores have no role during a PG split.
+fn is_primary(env: &Env, pg: PgId) -> bool {
+    env.map.pgs.get(&pg).is_some_and(|config| config.primary == Some(env.own.device))
+}
 
-    fn stored(&self, chunk: ChunkId) -> (Option<pflex_proto::ids::Version>, Sums) {
-        let stored = self.store.checksums(chunk);
-        stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks)))
-    }
+/// Returns whether any volume still uses the chunk's tree. Replicas purge a deleted tree at their own pace, so
+/// differences between them are expected and harmless.
+fn is_in_use(env: &Env, chunk: ChunkId) -> bool {
+    env.map.volumes.values().any(|volume| volume.vtree == chunk.vtree)
 }
 
 #[cfg(test)]
@@ -359,9 +308,9 @@ mod tests {
     use super::*;
     use crate::{
         payload::Payload,
-        replication::{self, Effect, EffectTicket, Extent, WriteKind},
+        replication::{self, Effect, EffectTicket, Extent, LayerBlock, Round, Sums, WriteKind},
         store::Geometry,
-        worker::testing,
+        worker::{scrub::Scrub, testing, worker::Worker},
     };
 
     fn chunk(n: u64) -> ChunkId {
@@ -372,7 +321,7 @@ mod tests {
     fn a_pass_looks_at_each_chunk_once_and_comes_back_to_those_that_are_written() {
         let mut scrub = Scrub::default();
         let order = ScrubOrder { pass: 1, bytes_per_second: 0 };
-        scrub.take(Some(order));
+        scrub.set_order(Some(order));
         scrub.current = Some((PgId::default(), [chunk(1), chunk(2)].into()));
         let first = scrub.pick(Time(0)).unwrap();
         assert_eq!((first.chunk, first.confirmed), (chunk(1), false));
@@ -384,9 +333,9 @@ mod tests {
         scrub.come_back(Asked { tries: MOST_TRIES, ..again }, Time(200));
         assert_eq!(scrub.left(), 0, "not for ever");
         scrub.done.insert(PgId::default());
-        scrub.take(Some(ScrubOrder { bytes_per_second: 5, ..order }));
+        scrub.set_order(Some(ScrubOrder { bytes_per_second: 5, ..order }));
         assert!(!scrub.done.is_empty(), "another rate is no other pass");
-        scrub.take(Some(ScrubOrder { pass: 2, ..order }));
+        scrub.set_order(Some(ScrubOrder { pass: 2, ..order }));
         assert!(scrub.done.is_empty());
     }
 
@@ -399,9 +348,9 @@ mod tests {
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
             let (sender, mut fetched) = tokio::sync::mpsc::unbounded_channel();
-            worker.fetched = sender;
+            worker.read_completions = sender;
             let (pg, round, version) = (PgId::default(), Round(3), Version { epoch: Epoch(1), sequence: Sequence(1) });
-            worker.slot(pg);
+            worker.pgs.get_or_create(&worker.links, pg);
             let write = replication::OrderedWrite {
                 version,
                 chunk: chunk(0),
@@ -415,17 +364,19 @@ mod tests {
                 trace: None,
             };
             let ticket = EffectTicket(1);
-            worker.carry_out(pg, Effect::Apply { ticket, write, view: None, watermark: Sequence(0) });
+            worker.execute(pg, Effect::Apply { ticket, write, view: None, watermark: Sequence(0) });
             let durable = worker.store.durable().await;
             worker.on_durable(durable);
             for bad in [&[][..], &[LayerBlock::of_base(5)]] {
-                worker.events.clear();
-                worker.carry_out(pg, Effect::Verify { round, chunk: chunk(0), tree: None });
-                while worker.events.is_empty() {
+                worker.pgs.events_mut().clear();
+                worker.execute(pg, Effect::Verify { round, chunk: chunk(0), tree: None });
+                while worker.pgs.events().is_empty() {
                     let fetched = fetched.recv().await.unwrap();
-                    worker.on_fetched(fetched);
+                    worker.disk_reader().on_completion(fetched);
                 }
-                let (_, Event::Verified { verified, .. }) = &worker.events[0] else { panic!("{:?}", worker.events) };
+                let (_, Event::Verified { verified, .. }) = &worker.pgs.events()[0] else {
+                    panic!("{:?}", worker.pgs.events())
+                };
                 assert_eq!((verified.version, verified.bad.as_slice()), (Some(version), bad));
                 assert!(matches!(&verified.sums, Sums::Plain(sums) if sums.len() == 256));
                 let geometry = Geometry { units: 16, ..Geometry::divide(1 << 30, 0).unwrap() };

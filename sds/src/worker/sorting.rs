@@ -7,13 +7,13 @@
 //! Each child PG inherits its parent's state. Only then are the new configurations applied: the old primary has
 //! stopped, and every chunk is found in the right PG.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Instant};
 
 use pflex_common::map::PoolInfo;
 use pflex_proto::ids::PgId;
 
-use super::{slot::Slot, worker::Worker};
-use crate::store::Sorting;
+use super::{env::Env, memory::Memory, placement::Placement, scrub::Scrub};
+use crate::store::{self, RememberedConfig, Sorting, Store};
 
 /// How the map's PG count compares with the store's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,36 +48,24 @@ impl Unsorted {
     }
 }
 
-impl Worker {
+/// The progress of this device's PG split, if one is pending.
+#[derive(Debug, Default)]
+pub(super) struct PgSplit {
+    unsorted: Option<Unsorted>,
+}
+
+impl PgSplit {
     /// Schedules a split for when it will take only one commit. A split that was already `waiting` keeps its progress.
-    pub(super) fn sort_soon(&mut self, into: Sorting, waiting: Option<Unsorted>) {
-        let by_round = self.store.stats().checkpoints + PATIENT_ROUNDS;
+    pub(super) fn schedule(&mut self, store: &mut Store, into: Sorting, waiting: Option<Unsorted>) {
+        let by_round = store.stats().checkpoints + PATIENT_ROUNDS;
         self.unsorted = Some(Unsorted { into, ..waiting.unwrap_or(Unsorted { into, by_round, paused: false }) });
-        self.store.expect_sort(true);
+        store.expect_sort(true);
     }
 
     /// Cancels the pending split and returns it.
-    pub(super) fn no_sort(&mut self) -> Option<Unsorted> {
-        self.store.expect_sort(false);
+    pub(super) fn cancel(&mut self, store: &mut Store) -> Option<Unsorted> {
+        store.expect_sort(false);
         self.unsorted.take()
-    }
-
-    /// Advances a pending split. Runs in every loop iteration. A failed store is split after the device is reopened.
-    pub(super) async fn sort_if_ready(&mut self) {
-        let Some(unsorted) = self.unsorted.filter(|_| self.store.poison().is_none()) else { return };
-        if !unsorted.paused {
-            if !unsorted.is_due(self.store.is_quiet(), self.store.stats().checkpoints) {
-                return;
-            }
-            self.unsorted = Some(Unsorted { paused: true, ..unsorted });
-            self.pause_groups();
-            self.settle();
-        }
-        if self.store.is_at_rest() {
-            self.unsorted = None;
-            self.sort(unsorted.into).await;
-            self.settle();
-        }
     }
 
     /// Returns whether the PGs are paused for a split, during which no chunk can be scrubbed.
@@ -85,118 +73,121 @@ impl Worker {
         self.unsorted.is_some_and(|unsorted| unsorted.paused)
     }
 
-    /// Compares PG counts for the device's pool, and for former pools whose replicas it still stores, since it may
-    /// rejoin them.
-    pub(super) fn due_sorting(&self) -> Due {
-        let said = |pool: &PoolInfo| Sorting { pool: pool.id, pg_count: pool.pg_count };
-        let others = self
-            .map
-            .pools
-            .values()
-            .map(said)
-            .filter(|into| self.store.sorting_of(into.pool).is_some_and(|known| known.pg_count < into.pg_count));
-        let pool = self.map.devices.get(&self.own.device).and_then(|device| device.pool);
-        let Some(pool) = pool.and_then(|pool| self.map.pools.get(&pool)) else { return Due::Nothing };
-        let into = said(pool);
-        match (self.store.sorting_of(pool.id), others.min_by_key(|other| other.pool == pool.id)) {
-            (Some(known), _) if known.pg_count > into.pg_count => Due::OldMap,
-            (_, Some(first)) => Due::Sort(first),
-            (Some(known), None) if known == into && self.store.sorting() == Some(into) => Due::Nothing,
-            (Some(_) | None, None) => Due::Sort(into),
-        }
+    /// Schedules a further split that directly follows one, while the PGs are still paused.
+    pub(super) fn schedule_paused(&mut self, store: &mut Store, into: Sorting) {
+        let by_round = store.stats().checkpoints;
+        self.schedule(store, into, Some(Unsorted { into, by_round, paused: true }));
     }
 
-    /// Ends the roles of all PGs, because nothing may be in flight during the split. Also discards pre-split
-    /// configurations that are still being persisted: a child PG must not act in its parent's.
-    fn pause_groups(&mut self) {
-        self.memory.withdraw();
-        let mut effects = Vec::new();
-        let groups: Vec<PgId> = self.slots.keys().copied().collect();
-        for pg in groups {
-            self.moves.lead_lost(pg);
-            let now = self.time();
-            let Some(slot) = self.slots.get_mut(&pg) else { continue };
-            slot.config = None;
-            slot.core.pause(now, &self.leases, &mut effects);
-            let demand = slot.core.demand();
-            for effect in effects.drain(..) {
-                self.carry_out(pg, effect);
-            }
-            self.resync.note(pg, demand);
-        }
+    pub(super) const fn is_pending(&self) -> bool {
+        self.unsorted.is_some()
     }
 
-    /// Splits the store, then continues with the map that brought the larger PG count.
-    async fn sort(&mut self, into: Sorting) {
-        let known = self.store.sorting_of(into.pool);
-        // PGs that already exist here are not children of this split, and keep their own state.
-        let whole: BTreeSet<PgId> = self.store.groups().chain(self.memory.rows().map(|(pg, _)| pg)).collect();
-        // A store without a recorded PG count has the count that the pool was created with.
-        let first = self.map.pools.get(&into.pool).map_or(into.pg_count, |pool| pool.first_pg_count);
-        let from = known.map_or(first, |known| known.pg_count);
-        let configs = self.memory.halves(into, from);
-        let (begun, chunks) = (std::time::Instant::now(), self.store.stats().chunks);
-        match self.store.sort(into, from, &configs).await {
-            Ok(durable) => self.on_durable(Ok(durable)),
-            // The PGs stay paused, and the device is out of service.
-            Err(poison) => return self.on_durable(Err(poison)),
-        }
-        self.decide();
-        self.memory.adopt(configs);
-        let wholes = self.slots.keys().chain(self.recovered.keys()).copied().chain(self.departed.groups());
-        let wholes: BTreeSet<PgId> = wholes.filter(|pg| pg.pool == into.pool && pg.index.0 < from).collect();
-        for pg in wholes {
-            for half in into.halves(pg, from).filter(|half| !whole.contains(half)) {
-                self.split(pg, half, into);
-            }
-            if self.recovered.contains_key(&pg) {
-                self.recovered.extend(self.store.report(pg).map(|report| (pg, report)));
-            }
-        }
-        self.scrub.sorted(into, from);
-        if from < into.pg_count {
-            let took_ms = begun.elapsed().as_millis();
-            tracing::info!(device = %self.own.device, pool = %into.pool, from, into = into.pg_count, chunks, took_ms, "chunks are sorted into more placement groups");
-        }
-        match self.due_sorting() {
-            Due::Nothing => self.take_configurations(),
-            Due::Sort(next) => {
-                let by_round = self.store.stats().checkpoints;
-                self.sort_soon(next, Some(Unsorted { into: next, by_round, paused: true }));
-            }
-            Due::OldMap => {}
-        }
+    /// Returns whether purging and merging may submit changes. They also wait for a split: a PG whose deletion completed
+    /// would receive a post-split configuration too early.
+    pub(super) fn allows_background_work(&self, store: &Store) -> bool {
+        store.stats().waiting_changes == 0 && store.poison().is_none() && self.unsorted.is_none()
     }
 
-    fn split(&mut self, pg: PgId, half: PgId, into: Sorting) {
-        // The child's slot may exist already, created by a message from a primary that split earlier.
-        let earlier = self.slots.remove(&half);
-        let split_off = self.slots.get_mut(&pg).map(|whole| {
-            let core = whole.core.split_off(half, |chunk| into.group_of(pg, chunk) == half);
-            whole.half(core)
-        });
-        if let Some(slot) = split_off {
-            self.slots.insert(half, slot);
-        } else if let Some(report) = self.store.report(half) {
-            self.recovered.insert(half, report);
+    /// Returns the next step of a pending split; `None` if there is nothing to do yet. A failed store is split after the
+    /// device is reopened.
+    pub(super) fn next_step(&mut self, store: &Store) -> Option<SplitStep> {
+        let unsorted = self.unsorted.filter(|_| store.poison().is_none())?;
+        if unsorted.paused {
+            return Some(SplitStep::AwaitRest);
         }
-        if let Some(Slot { core, .. }) = earlier {
-            self.slot(half).core.hears(core);
+        if !unsorted.is_due(store.is_quiet(), store.stats().checkpoints) {
+            return None;
         }
-        // A partially deleted replica splits into partially deleted children, which have no row. This includes a parent
-        // whose data is all gone but whose replication core has not been told yet.
-        if !self.memory.has_row(half) && (self.store.report(half).is_some() || self.departed.withholds(pg)) {
-            self.departed.is_rest(half);
-        }
+        self.unsorted = Some(Unsorted { paused: true, ..unsorted });
+        Some(SplitStep::PausePgs)
+    }
+
+    /// Ends the wait of the paused PGs once all their changes are durable. Returns the split to execute.
+    pub(super) fn take_if_at_rest(&mut self, store: &Store) -> Option<Sorting> {
+        self.unsorted.take_if(|_| store.is_at_rest()).map(|unsorted| unsorted.into)
     }
 }
 
-impl super::memory::Memory {
-    /// Returns configuration rows for the new child PGs, copied from their parents.
-    fn halves(&self, into: Sorting, from: u32) -> Vec<(PgId, crate::store::RememberedConfig)> {
-        let wholes = self.rows().filter_map(|(pg, _)| Some((pg, self.known(pg)?)));
-        let halves = wholes.flat_map(|(pg, known)| into.halves(pg, from).map(move |half| (half, known.clone())));
-        halves.filter(|(half, _)| self.known(*half).is_none()).collect()
+/// What the event loop does next for a pending split.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SplitStep {
+    PausePgs,
+    /// The PGs are paused, and their changes must become durable.
+    AwaitRest,
+}
+
+/// Compares PG counts for the device's pool, and for former pools whose replicas it still stores, since it may
+/// rejoin them.
+pub(super) fn compare_pg_counts(env: &Env, store: &Store) -> Due {
+    let said = |pool: &PoolInfo| Sorting { pool: pool.id, pg_count: pool.pg_count };
+    let others = env
+        .map
+        .pools
+        .values()
+        .map(said)
+        .filter(|into| store.sorting_of(into.pool).is_some_and(|known| known.pg_count < into.pg_count));
+    let pool = env.map.devices.get(&env.own.device).and_then(|device| device.pool);
+    let Some(pool) = pool.and_then(|pool| env.map.pools.get(&pool)) else { return Due::Nothing };
+    let into = said(pool);
+    match (store.sorting_of(pool.id), others.min_by_key(|other| other.pool == pool.id)) {
+        (Some(known), _) if known.pg_count > into.pg_count => Due::OldMap,
+        (_, Some(first)) => Due::Sort(first),
+        (Some(known), None) if known == into && store.sorting() == Some(into) => Due::Nothing,
+        (Some(_) | None, None) => Due::Sort(into),
+    }
+}
+
+/// A split that is being executed.
+pub(super) struct SplitPlan {
+    into: Sorting,
+    /// The PG count before the split.
+    from: u32,
+    /// PGs that already exist here. They are not children of this split, and keep their own state.
+    existing: BTreeSet<PgId>,
+    child_rows: Vec<(PgId, RememberedConfig)>,
+    begun: Instant,
+    chunks: u64,
+}
+
+impl SplitPlan {
+    pub(super) fn new(env: &Env, store: &Store, memory: &Memory, into: Sorting) -> Self {
+        let existing = store.groups().chain(memory.rows().map(|(pg, _)| pg)).collect();
+        // A store without a recorded PG count has the count that the pool was created with.
+        let first = env.map.pools.get(&into.pool).map_or(into.pg_count, |pool| pool.first_pg_count);
+        let from = store.sorting_of(into.pool).map_or(first, |known| known.pg_count);
+        let child_rows = memory.child_rows(into, from);
+        Self { into, from, existing, child_rows, begun: Instant::now(), chunks: store.stats().chunks }
+    }
+
+    /// Reassigns the store's chunks and persists the children's configuration rows, in one commit.
+    pub(super) async fn split_store(&self, store: &mut Store) -> Result<Vec<store::Durable>, store::Poison> {
+        store.sort(self.into, self.from, &self.child_rows).await
+    }
+
+    /// Gives each child PG its parent's state, after the store has been split.
+    pub(super) fn split_pgs(self, store: &Store, scrub: &mut Scrub, placement: Placement<'_>) {
+        let Self { into, from, existing, child_rows, begun, chunks } = self;
+        let Placement { env, links, pgs, memory, departed, .. } = placement;
+        memory.adopt(child_rows);
+        let parents = pgs.ids().chain(pgs.recovered_ids()).copied().chain(departed.groups());
+        let parents: BTreeSet<PgId> = parents.filter(|pg| pg.pool == into.pool && pg.index.0 < from).collect();
+        for pg in parents {
+            for child in into.halves(pg, from).filter(|child| !existing.contains(child)) {
+                pgs.split_off(store, links, pg, child, into);
+                // A partially deleted replica splits into partially deleted children, which have no row. This includes
+                // a parent whose data is all gone but whose replication core has not been told yet.
+                if !memory.has_row(child) && (store.report(child).is_some() || departed.withholds(pg)) {
+                    departed.is_rest(child);
+                }
+            }
+            pgs.reload_recovered(store, pg);
+        }
+        scrub.sorted(into, from);
+        if from < into.pg_count {
+            let took_ms = begun.elapsed().as_millis();
+            tracing::info!(device = %env.own.device, pool = %into.pool, from, into = into.pg_count, chunks, took_ms, "chunks are sorted into more placement groups");
+        }
     }
 }
 
@@ -207,14 +198,18 @@ mod tests {
     use bytes::Bytes;
     use futures::FutureExt as _;
     use pflex_common::map::ClusterMap;
-    use pflex_proto::{geometry::pg_of, ids::*, pb};
+    use pflex_proto::{
+        geometry::pg_of,
+        ids::{DeviceId, Member, SdsId, Sequence, VolatilityId, *},
+        pb,
+    };
 
     use super::*;
     use crate::{
         device::{Fault, FaultyDevice, Injected, OpKind},
         replication::{Body, Event, Message, RoleName, Round},
         store::{BlockRange, Client, Lane, OrderedWrite, Origin, RememberedConfig, Run, Store, StoreConfig},
-        worker::testing,
+        worker::{testing, worker::Worker},
     };
 
     const CHUNKS: u64 = 12;
@@ -291,9 +286,9 @@ mod tests {
 
     async fn take(worker: &mut Worker, map: ClusterMap) {
         worker.on_map(Arc::new(map));
-        worker.sort_if_ready().await;
+        worker.advance_split().await;
         // The in-memory disk commits at once.
-        worker.on_remembered(Ok(()));
+        worker.on_configs_persisted(Ok(()));
         worker.decide();
     }
 
@@ -304,19 +299,19 @@ mod tests {
             let (config, _reports) = testing::config(device.clone(), &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
-            let own = worker.own;
+            let own = worker.env.own;
             take(&mut worker, map(2, 4, own)).await;
             assert_eq!(
                 worker.store.sorting(),
                 Some(Sorting { pool: PoolId(1), pg_count: 2 }),
                 "it learned how many there were"
             );
-            assert!(matches!(worker.slots[&pg(0)].core.status().role, RoleName::Opening { .. }));
+            assert!(matches!(worker.pgs[&pg(0)].core.status().role, RoleName::Opening { .. }));
             // A primary that split earlier sends a message for a PG that is still unknown here.
             let from = Member { device: DeviceId(2), sds: SdsId(2), incarnation: Incarnation(1) };
             let early = Message { from, to: own, pg: pg(2), epoch: Epoch(5), body: Body::Collect { round: Round(1) } };
-            worker.slot(pg(2));
-            worker.events.push_back((pg(2), Event::Message(early)));
+            worker.pgs.get_or_create(&worker.links, pg(2));
+            worker.pgs.push(pg(2), Event::Message(early));
             worker.decide();
 
             take(&mut worker, map(8, 5, own)).await;
@@ -334,7 +329,7 @@ mod tests {
                 if is_rest {
                     continue;
                 }
-                let status = worker.slots[&pg(index)].core.status();
+                let status = worker.pgs[&pg(index)].core.status();
                 assert_eq!(status.epoch, Epoch(5), "group {index}");
                 let whole = in_group(2, 0);
                 assert_eq!(status.last, Sequence(*whole.last().unwrap()), "no sequence is given twice");
@@ -346,32 +341,32 @@ mod tests {
             worker.on_map(Arc::new(map(8, 7, own)));
             worker.on_map(Arc::new(map(16, 8, own)));
             // The store has nothing left of PG 1, and its core does not know that yet.
-            worker.slot(pg(1));
+            worker.pgs.get_or_create(&worker.links, pg(1));
             while worker.store.report(pg(1)).is_some() {
                 worker.store.drop_some(pg(1), 100).unwrap();
                 drop(worker.store.durable().await);
             }
-            worker.sort_if_ready().await;
+            worker.advance_split().await;
             assert_eq!(worker.store.sorting().unwrap().pg_count, 16);
-            worker.on_remembered(Ok(()));
+            worker.on_configs_persisted(Ok(()));
             worker.decide();
             assert_eq!(
-                worker.slots[&pg(0)].core.status().epoch,
+                worker.pgs[&pg(0)].core.status().epoch,
                 Epoch(5),
                 "half of a group acts in nothing of the whole's"
             );
-            worker.on_remembered(Ok(()));
+            worker.on_configs_persisted(Ok(()));
             worker.decide();
-            assert_eq!(worker.slots[&pg(0)].core.status().epoch, Epoch(8));
+            assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8));
             assert!(worker.departed.withholds(pg(9)), "half of what is gone is gone");
             // A map with the PG count from before the split.
-            assert_eq!(worker.counters.trouble(), None);
+            assert_eq!(worker.env.counters.trouble(), None);
             take(&mut worker, map(4, 9, own)).await;
-            assert_eq!(worker.slots[&pg(0)].core.status().epoch, Epoch(8), "nothing of it is followed");
-            let why = worker.counters.trouble().expect("a beat says why");
+            assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(8), "nothing of it is followed");
+            let why = worker.env.counters.trouble().expect("a beat says why");
             assert!(why.contains("more placement groups"), "{why}");
             take(&mut worker, map(16, 10, own)).await;
-            assert_eq!((worker.counters.trouble(), worker.slots[&pg(0)].core.status().epoch), (None, Epoch(10)));
+            assert_eq!((worker.env.counters.trouble(), worker.pgs[&pg(0)].core.status().epoch), (None, Epoch(10)));
         };
         tokio::task::LocalSet::new().run_until(double).await;
     }
@@ -385,9 +380,9 @@ mod tests {
             let (config, _reports) = testing::config(device.clone(), &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
-            let own = worker.own;
+            let own = worker.env.own;
             take(&mut worker, map(2, 4, own)).await;
-            let role = |worker: &Worker| worker.slots[&pg(0)].core.status().role;
+            let role = |worker: &Worker| worker.pgs[&pg(0)].core.status().role;
             let count = |worker: &Worker| worker.store.sorting().map(|sorting| sorting.pg_count);
             let change = |worker: &mut Worker, sequence| {
                 let n = (1..=CHUNKS).find(|n| pg_of(VtreeId(5), ChunkIndex(*n), 2).0 == 0).unwrap();
@@ -408,10 +403,10 @@ mod tests {
             assert!(!worker.store.is_quiet(), "a checkpoint runs, and the disk takes its time");
 
             worker.on_map(Arc::new(map(8, 5, own)));
-            assert!(worker.sort_if_ready().now_or_never().is_some(), "the loop turns");
+            assert!(worker.advance_split().now_or_never().is_some(), "the loop turns");
             assert_eq!(count(&worker), Some(2));
             assert!(matches!(role(&worker), RoleName::Opening { .. }), "the group goes on");
-            assert_eq!(worker.slots[&pg(0)].core.status().epoch, Epoch(4));
+            assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(4));
             // A newer map with the same count neither cancels the split nor takes effect.
             worker.on_map(Arc::new(map(8, 6, own)));
 
@@ -419,7 +414,7 @@ mod tests {
             change(&mut worker, sequence + 1);
             device.release();
             assert!(worker.store.durable().now_or_never().is_none(), "the checkpoint is over, a change is on its way");
-            assert!(worker.sort_if_ready().now_or_never().is_some(), "the loop turns");
+            assert!(worker.advance_split().now_or_never().is_some(), "the loop turns");
             assert_eq!((count(&worker), role(&worker)), (Some(2), RoleName::Outside), "nothing new is taken on");
             worker.on_tick();
             worker.decide();
@@ -427,10 +422,10 @@ mod tests {
             device.release();
             let durable = worker.store.durable().await;
             worker.on_durable(durable);
-            worker.sort_if_ready().await;
-            worker.on_remembered(Ok(()));
+            worker.advance_split().await;
+            worker.on_configs_persisted(Ok(()));
             worker.decide();
-            assert_eq!((count(&worker), worker.slots[&pg(0)].core.status().epoch), (Some(8), Epoch(6)));
+            assert_eq!((count(&worker), worker.pgs[&pg(0)].core.status().epoch), (Some(8), Epoch(6)));
         };
         tokio::task::LocalSet::new().run_until(double).await;
     }
@@ -442,14 +437,14 @@ mod tests {
             let (config, _reports) = testing::config(memory, &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
-            let own = worker.own;
+            let own = worker.env.own;
             take(&mut worker, map(2, 4, own)).await;
             worker.on_map(Arc::new(map(4, 5, own)));
-            let unsorted = worker.unsorted.unwrap();
+            let unsorted = worker.split.unsorted.unwrap();
             assert!(!unsorted.is_due(false, unsorted.by_round - 1), "the checkpoint that ran, and one more");
             assert!(unsorted.is_due(false, unsorted.by_round) && unsorted.is_due(true, 0));
             worker.on_map(Arc::new(map(8, 6, own)));
-            assert_eq!(worker.unsorted.unwrap().by_round, unsorted.by_round, "another map does not begin anew");
+            assert_eq!(worker.split.unsorted.unwrap().by_round, unsorted.by_round, "another map does not begin anew");
         };
         tokio::task::LocalSet::new().run_until(double).await;
     }

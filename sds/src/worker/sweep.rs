@@ -1,48 +1,71 @@
-//! Garbage collection: frees the space of deleted volumes ([`super::orphans`]) and of stale replicas
-//! ([`super::departed`]).
+//! Frees the space of the deleted volumes that [`super::orphans`] selects.
 
-use pflex_common::clock::MonotonicTime;
+use pflex_common::{clock::MonotonicTime, map::ClusterMap};
 
 use super::{
-    orphans::{self, PURGE_BATCH},
-    worker::Worker,
+    clients::ClientIo,
+    env::Env,
+    orphans::{self, Orphans, PURGE_BATCH},
+    pg_table::PgTable,
 };
+use crate::store::Store;
 
-impl Worker {
+impl Orphans {
     /// Scans for the data of deleted volumes, and drops their operation ids and sessions.
-    pub(super) fn sweep(&mut self, now: MonotonicTime) {
-        let kept = self.orphans.keeps();
-        self.orphans.sweep(now, &self.map, &self.store.vtrees());
-        if let Some(keeps) = self.orphans.keeps().filter(|keeps| kept.as_ref() != Some(keeps)) {
-            tracing::warn!(device = %self.own.device, "{keeps}");
+    pub(super) fn scan_store(
+        &mut self,
+        env: &Env,
+        store: &mut Store,
+        pgs: &mut PgTable,
+        clients: &mut ClientIo,
+        now: MonotonicTime,
+    ) {
+        let kept = self.keeps();
+        self.sweep(now, &env.map, &store.vtrees());
+        if let Some(keeps) = self.keeps().filter(|keeps| kept.as_ref() != Some(keeps)) {
+            tracing::warn!(device = %env.own.device, "{keeps}");
         }
-        if !orphans::trusts(&self.map) {
+        if !orphans::trusts(&env.map) {
             return;
         }
-        let deleted = |volume| self.map.is_deleted(volume);
-        self.store.forget_clients(|client| deleted(client.volume));
-        for slot in self.slots.values_mut() {
-            slot.core.forget_clients(|client| deleted(client.volume));
-        }
-        self.sessions.forget_volumes(&deleted);
+        let deleted = |volume| env.map.is_deleted(volume);
+        store.forget_clients(|client| deleted(client.volume));
+        pgs.forget_clients(deleted);
+        clients.forget_volumes(&env.map);
     }
 
-    /// Deletes one batch of chunks of a deleted volume or a stale replica, unless changes are already waiting for
-    /// journal space.
-    pub(super) fn purge(&mut self) {
-        // Also wait during a PG split: a PG whose deletion completed would receive a post-split configuration too
-        // early.
-        if self.store.stats().waiting_changes > 0 || self.store.poison().is_some() || self.unsorted.is_some() {
-            return;
-        }
-        let Some(tree) = self.orphans.next(&self.map) else { return self.drop_departed() };
-        match self.store.trim_tree(tree, PURGE_BATCH) {
+    /// Deletes one batch of chunks of a deleted volume. Returns `false` if no volume is waiting to be purged.
+    pub(super) fn purge_batch(&mut self, env: &Env, store: &mut Store) -> bool {
+        let Some(tree) = self.next(&env.map) else { return false };
+        match store.trim_tree(tree, PURGE_BATCH) {
             Ok(0) => {
-                tracing::info!(device = %self.own.device, volume = %tree, "the space of a deleted volume is free");
-                self.orphans.purged(tree);
+                tracing::info!(device = %env.own.device, volume = %tree, "the space of a deleted volume is free");
+                self.purged(tree);
             }
             Ok(_) => {}
             Err(error) => tracing::warn!(volume = %tree, %error, "space of a deleted volume is not freed yet"),
+        }
+        true
+    }
+
+    /// Schedules the trees of volumes deleted since the last map for purging from the next tick on. Deletions that this
+    /// server missed are found by scanning the store ([`super::orphans`]).
+    pub(super) fn on_map(&mut self, env: &Env, before: &ClusterMap) {
+        let closed = before.generation != env.map.generation || env.map.recovering;
+        if closed {
+            return;
+        }
+        for id in env.map.volumes.changed_since(&before.volumes) {
+            // A volume move also leaves a tree behind. The periodic scan would keep it for a day in a cluster that was
+            // ever restored.
+            let is_gone = |tree| env.map.is_deleted(id) || env.map.is_tree_deleted(tree);
+            if let Some(old) = before.volumes.get(&id).filter(|old| is_gone(old.vtree)) {
+                self.doom(old.vtree);
+            }
+        }
+        // Purge the partial copy left by a cancelled move.
+        for (_, moving) in before.moves().filter(|(_, moving)| env.map.is_tree_deleted(moving.to_tree)) {
+            self.doom(moving.to_tree);
         }
     }
 }

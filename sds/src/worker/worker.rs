@@ -2,7 +2,6 @@
 //! sockets.
 
 use std::{
-    collections::{HashMap, VecDeque},
     future::poll_fn,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -11,48 +10,48 @@ use std::{
 use pflex_common::{
     clock::{LogTimeFollower, MonotonicTime},
     frames::Frame,
-    map::ClusterMap,
 };
-use pflex_proto::ids::{ClusterId, DeviceId, Member, PgId};
+use pflex_proto::ids::Member;
 use tokio::{
     sync::{mpsc, oneshot},
     time::MissedTickBehavior,
 };
 
 use super::{
-    accounts::Accounts,
     census::Census,
-    command::{Command, Report},
+    clients::ClientIo,
+    command::Command,
     connection::Incoming,
     connections::{Connections, Inboxes, Party},
-    cuts::Closings,
+    cuts::{Barriers, answer_data_query},
     deaths::{self, Deaths},
-    departed::{self, Departed},
-    effects::Fetched,
-    gate::Gate,
+    departed::{self, Departed, RowDeleted},
+    env::Env,
     gathering::Gathering,
     handle::DeviceCounters,
+    handshake::accept,
     heads::Heads,
     known_trees::KnownTrees,
-    links::{LinkUp, Links},
+    links::{LinkContext, LinkUp, Links},
     memory::Memory,
     merging::Merging,
-    moves::Moves,
+    moves::{Moves, target::on_source_frame},
     orphans::{Orphans, SWEEP_EVERY},
-    pending::{Asks, Pending, PendingRequests},
+    pg_table::PgTable,
     polling::Polling,
+    reads::{Fetched, ReadCompletions},
     renewal::Renewal,
+    requests::{RequestContext, Requests},
     resync::Resync,
     scrub::Scrub,
-    slot::Slot,
-    sorting::Unsorted,
+    sorting::PgSplit,
     thread::WorkerConfig,
 };
 use crate::{
-    admission::{ConnectionId, Heard, Sessions, Surroundings},
+    admission::ConnectionId,
     payload::Payload,
-    replication::{Effect, Event, Leases, Time, Trees, limits},
-    store::{self, MetaError, PgReport, Store},
+    replication::{Effect, Event, Time, limits},
+    store::{self, MetaError, Store},
 };
 
 /// Maximum number of frames processed before the loop checks its other sources.
@@ -62,49 +61,30 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How often token uses go to the MDM.
 const USES_EVERY: Duration = Duration::from_secs(5);
 
-/// All state of one device's data thread.
+/// The event loop of one device's data thread. It owns the components and lends each what it needs. The fields are
+/// visible for the other two files of dispatch and for tests; no component refers to this type.
 pub(super) struct Worker {
-    pub(super) cluster: ClusterId,
-    pub(super) own: Member,
+    pub(super) env: Env,
     pub(super) store: Store,
-    pub(super) leases: Leases,
-    pub(super) slots: HashMap<PgId, Slot>,
-    pub(super) recovered: HashMap<PgId, PgReport>,
+    pub(super) pgs: PgTable,
+    pub(super) read_completions: ReadCompletions,
     pub(super) connections: Connections,
+    pub(super) clients: ClientIo,
+    pub(super) requests: Requests,
     pub(super) links: Links,
+    pub(super) renewal: Renewal,
     pub(super) deaths: Deaths,
-    pub(super) sessions: Sessions,
-    pub(super) pending: PendingRequests,
-    pub(super) map: Arc<ClusterMap>,
-    /// The trees of layered volumes, as last passed to the replication cores.
-    pub(super) trees: Arc<Trees>,
-    pub(super) known_trees: KnownTrees,
+    pub(super) memory: Memory,
     pub(super) heads: Heads,
-    pub(super) gate: Gate,
-    pub(super) closings: Closings,
+    pub(super) barriers: Barriers,
     pub(super) merging: Merging,
     pub(super) census: Census,
     pub(super) moves: Moves,
-    /// In the simulator, supplies the time and captures messages to other replicas.
-    #[cfg(test)]
-    pub(super) tap: Option<super::sim::Tap>,
-    pub(super) log_time: LogTimeFollower,
-    pub(super) events: VecDeque<(PgId, Event<Payload>)>,
-    pub(super) accounts: Accounts,
-    pub(super) counters: Arc<DeviceCounters>,
-    pub(super) reports: mpsc::Sender<Report>,
-    /// Unbounded, but has one message per store read in flight, and the replication cores limit those.
-    pub(super) fetched: mpsc::UnboundedSender<Fetched>,
-    pub(super) renewal: Renewal,
-    pub(super) orphans: Orphans,
-    pub(super) memory: Memory,
-    pub(super) departed: Departed,
     pub(super) resync: Resync,
     pub(super) scrub: Scrub,
-    /// A pending PG split: the pool's PG count has grown, and the store has not been split yet.
-    pub(super) unsorted: Option<Unsorted>,
-    /// Unbounded, but has one message per configuration row being deleted.
-    pub(super) forgotten: mpsc::UnboundedSender<(PgId, Result<(), MetaError>)>,
+    pub(super) split: PgSplit,
+    pub(super) orphans: Orphans,
+    pub(super) departed: Departed,
     lanes: Lanes,
     polling: Polling,
     last_uses: MonotonicTime,
@@ -121,7 +101,7 @@ struct Lanes {
     refused: mpsc::Receiver<Member>,
     /// Unbounded, but has one message per map with changes, and maps arrive one at a time.
     remembered: mpsc::UnboundedReceiver<Result<(), MetaError>>,
-    forgotten: mpsc::UnboundedReceiver<(PgId, Result<(), MetaError>)>,
+    forgotten: mpsc::UnboundedReceiver<RowDeleted>,
 }
 
 impl Worker {
@@ -130,49 +110,42 @@ impl Worker {
         let (fetched, fetched_receiver) = mpsc::unbounded_channel();
         let (links, link_receiver) = Links::new(config.cluster, config.own);
         let (deaths, refused) = Deaths::new();
-        let (memory, remembered) = Memory::new(config.opened.configs.clone());
-        let (forgotten, forgotten_receiver) = mpsc::unbounded_channel();
+        let (memory, remembered) = Memory::new(config.opened.configs.clone(), KnownTrees::new(config.opened.trees));
         let data = config.opened.pgs.iter().map(|report| report.pg);
         let rests = departed::rests(data, config.opened.configs.iter().map(|(pg, _)| *pg));
-        let departed = Departed::new(config.own.device, config.registered, config.departed_grace, rests);
+        let (departed, forgotten) = Departed::new(config.own.device, config.registered, config.departed_grace, rests);
         let opened_at = Time(u64::try_from(config.opened_at.since_boot().as_nanos()).unwrap_or(u64::MAX));
         Self {
-            cluster: config.cluster,
-            own: config.own,
+            env: Env {
+                cluster: config.cluster,
+                own: config.own,
+                map: Arc::default(),
+                log_time: LogTimeFollower::default(),
+                counters,
+                reports: config.reports,
+                #[cfg(test)]
+                simulated_time: None,
+            },
             store: config.store,
-            leases: Leases::new(config.own, opened_at),
-            slots: HashMap::new(),
-            recovered: config.opened.pgs.into_iter().map(|report| (report.pg, report)).collect(),
+            pgs: PgTable::new(config.own, opened_at, config.opened.pgs),
+            read_completions: fetched,
             connections,
+            clients: ClientIo::new(config.cluster, config.own),
+            requests: Requests::default(),
             links,
+            renewal: Renewal::default(),
             deaths,
-            sessions: Sessions::new(config.cluster, config.own),
-            pending: PendingRequests::default(),
-            map: Arc::default(),
-            trees: Arc::default(),
-            known_trees: KnownTrees::new(config.opened.trees),
+            memory,
             heads: Heads::default(),
-            gate: Gate::default(),
-            closings: Closings::new(),
+            barriers: Barriers::default(),
             merging: Merging::default(),
             census: Census::default(),
             moves: Moves::default(),
-            #[cfg(test)]
-            tap: None,
-            log_time: LogTimeFollower::default(),
-            events: VecDeque::new(),
-            accounts: Accounts::default(),
-            counters,
-            reports: config.reports,
-            fetched,
-            renewal: Renewal::default(),
-            orphans: Orphans::default(),
-            memory,
-            departed,
             resync: Resync::default(),
             scrub: Scrub::default(),
-            unsorted: None,
-            forgotten,
+            split: PgSplit::default(),
+            orphans: Orphans::default(),
+            departed,
             lanes: Lanes {
                 commands,
                 incoming,
@@ -180,7 +153,7 @@ impl Worker {
                 links: link_receiver,
                 refused,
                 remembered,
-                forgotten: forgotten_receiver,
+                forgotten,
             },
             polling: Polling::new(config.busy_poll),
             last_uses: MonotonicTime::now(),
@@ -203,7 +176,7 @@ impl Worker {
             let may_gather = self.store.may_gather();
             // A full journal stops new client requests at their sockets, nothing else (S24).
             let takes_clients = self.store.stats().waiting_changes == 0;
-            let gate = self.heads.expires_at().map(|at| at.since(self.time()));
+            let gate = self.heads.expires_at().map(|at| at.since(self.env.time()));
             let pause = self.renewal.pause().into_iter().chain(gate).min();
             tokio::select! {
                 biased;
@@ -217,14 +190,21 @@ impl Worker {
                 _ = self.lanes.fetched.recv_many(&mut fetched, BATCH) => {
                     self.polling.note_event();
                     for fetched in fetched.drain(..) {
-                        self.on_fetched(fetched);
+                        self.disk_reader().on_completion(fetched);
                         self.decide();
                     }
                 }
-                Some(link) = self.lanes.links.recv() => self.on_link(link),
-                Some(member) = self.lanes.refused.recv() => self.on_refused(member),
-                Some(result) = self.lanes.remembered.recv() => self.on_remembered(result),
-                Some(forgotten) = self.lanes.forgotten.recv() => self.on_forgotten(forgotten),
+                Some(link) = self.lanes.links.recv() => {
+                    let (links, mut cx) = self.link_io();
+                    links.on_link(&mut cx, link);
+                }
+                Some(member) = self.lanes.refused.recv() => {
+                    self.deaths.on_refused(&self.env, &self.links, &mut self.pgs, member);
+                }
+                Some(result) = self.lanes.remembered.recv() => self.on_configs_persisted(result),
+                Some(forgotten) = self.lanes.forgotten.recv() => {
+                    self.departed.on_row_deleted(&mut self.store, &mut self.pgs, forgotten);
+                }
                 _ = self.lanes.incoming.clients.recv_many(&mut client_frames, BATCH), if takes_clients => {
                     self.on_incoming(&mut client_frames);
                 }
@@ -235,18 +215,18 @@ impl Worker {
                 () = self.polling.keep_awake() => {}
             }
             self.settle();
-            self.sort_if_ready().await;
-            self.counters.turns.fetch_add(1, Ordering::Relaxed);
+            self.advance_split().await;
+            self.env.counters.turns.fetch_add(1, Ordering::Relaxed);
         };
         self.stop(stopped).await;
     }
 
     async fn stop(mut self, done: Option<oneshot::Sender<()>>) {
-        self.send_uses();
+        self.requests.accounts().report(&self.env);
         self.connections.close_all();
         self.links.stop();
         if let Err(poison) = self.store.close().await {
-            tracing::error!(device = %self.own.device, error = %poison, "the device was not closed cleanly");
+            tracing::error!(device = %self.env.own.device, error = %poison, "the device was not closed cleanly");
         }
         if let Some(done) = done {
             // The caller may have stopped waiting.
@@ -256,23 +236,22 @@ impl Worker {
 
     fn on_command(&mut self, command: Command) {
         match command {
-            Command::Accepted(accepted) => self.on_accepted(accepted),
-            Command::Map(map) => self.on_map(map),
-            Command::Stamp { term, log_time, at } => self.log_time.observe(term, log_time, at),
-            Command::Secrets(secrets) => {
-                let newest = secrets.iter().map(|secret| secret.id().get()).max().unwrap_or(0);
-                self.sessions.set_secrets(secrets);
-                self.counters.newest_key.store(newest, Ordering::Release);
+            Command::Accepted(accepted) => {
+                let (links, mut cx) = self.link_io();
+                accept(links, &mut cx, accepted);
             }
-            Command::Cut(order, leader) => self.on_cut_order(&order, leader),
-            Command::FindData(query, leader) => self.on_data_query(query, &leader),
+            Command::Map(map) => self.on_map(map),
+            Command::Stamp { term, log_time, at } => self.env.log_time.observe(term, log_time, at),
+            Command::Secrets(secrets) => self.clients.set_secrets(&self.env, secrets),
+            Command::Cut(order, leader) => self.on_barrier_order(&order, leader),
+            Command::FindData(query, leader) => answer_data_query(&self.env, &self.store, &self.heads, query, &leader),
             Command::TreesInForce(reported) => self.merging.hear(reported),
-            Command::Scrub(order) => self.on_scrub_order(order),
+            Command::Scrub(order) => self.scrub.set_order(order),
             Command::ProposalRejected { pg, expected_epoch } => {
-                self.events.push_back((pg, Event::ProposalRejected { expected_epoch }));
+                self.pgs.push(pg, Event::ProposalRejected { expected_epoch });
             }
             Command::Reconfigured { proposed_in, config } => self.on_reconfigured(proposed_in, config),
-            Command::Activated { pg, epoch } => self.events.push_back((pg, Event::Activated { epoch })),
+            Command::Activated { pg, epoch } => self.pgs.push(pg, Event::Activated { epoch }),
             #[cfg(test)]
             Command::Hang { begun, until } => {
                 let _ = begun.send(());
@@ -288,7 +267,7 @@ impl Worker {
                 Incoming::Frame(id, frame) => self.on_frame(id, frame),
                 Incoming::Closed(id, error) => {
                     if error.as_ref().is_none_or(deaths::closed_by_peer) {
-                        self.suspect(id);
+                        self.deaths.suspect(&self.env, &self.connections, id);
                     }
                     if let Some(error) = error {
                         tracing::debug!(
@@ -297,7 +276,11 @@ impl Worker {
                             "connection ended"
                         );
                     }
-                    self.close(id);
+                    match self.connections.close(id) {
+                        Some(Party::Sdc { .. }) => self.clients.on_closed(id),
+                        Some(party) => self.links.on_closed(&self.env, &mut self.pgs, id, party),
+                        None => {}
+                    }
                 }
             }
             // Run the cores after each frame: a session opened by one frame admits the next.
@@ -313,97 +296,93 @@ impl Worker {
             self.polling.note_event();
         }
         match party {
-            Party::Sdc { sdc, process } => self.on_client_frame(id, sdc, process, frame),
-            Party::Replication(member) => self.on_peer_frame(id, member, &frame),
-            Party::Lease(member) => self.on_lease_frame(id, member, &frame),
-            Party::MoveSource => self.on_source_frame(id, &frame),
-            Party::MoveTarget(_) => self.on_target_frame(&frame),
+            Party::Sdc { sdc, process } => {
+                let (clients, requests, mut cx) = self.client_io();
+                if let Some(reply) = clients.on_frame(requests, &mut cx, id, (sdc, process), frame) {
+                    self.decide();
+                    reply.send(&mut self.connections);
+                }
+            }
+            Party::Replication(member) => {
+                self.links.on_frame(&self.env, &mut self.connections, &mut self.pgs, id, member, &frame)
+            }
+            Party::Lease(member) => {
+                if let Err(why) =
+                    self.renewal.on_frame(&self.env, &mut self.connections, &mut self.pgs, id, member, &frame)
+                {
+                    self.links.drop_peer(&self.env, &mut self.connections, &mut self.pgs, id, member, &why);
+                }
+            }
+            Party::MoveSource => {
+                let (_, requests, mut cx) = self.client_io();
+                on_source_frame(requests, &mut cx, id, &frame);
+            }
+            Party::MoveTarget(_) => self.moves.on_target_frame(&self.env, &frame),
         }
     }
 
     pub(super) fn on_tick(&mut self) {
         let now = MonotonicTime::now();
-        for pg in self.slots.keys() {
-            self.events.push_back((*pg, Event::Tick { jitter: rand::random() }));
-        }
-        self.discard_expired();
+        self.pgs.broadcast(|| Event::Tick { jitter: rand::random() });
+        let (_, requests, mut cx) = self.client_io();
+        requests.cancel_expired(&mut cx);
         self.renewal.tick(now);
         if now.since(self.last_uses) >= USES_EVERY {
             self.last_uses = now;
-            self.send_uses();
+            self.requests.accounts().report(&self.env);
         }
         if now.since(self.last_sweep) >= SWEEP_EVERY {
             self.last_sweep = now;
-            self.sweep(now);
+            self.orphans.scan_store(&self.env, &mut self.store, &mut self.pgs, &mut self.clients, now);
         }
         if now.since(self.last_look) >= LOOK_EVERY {
             self.last_look = now;
             self.store.look_for_space();
             self.store.use_rest();
-            self.look_for_departed(now);
-            self.compact();
+            self.departed.scan(&self.env, &mut self.store, &self.pgs, &mut self.memory, &self.resync, now);
+            self.merging.compact(&mut self.store, &self.resync, &self.split);
         }
-        self.purge();
-        self.merge();
-        self.count_places();
-        self.tick_moves();
-        self.scrub_next();
+        self.collect_garbage();
+        self.merging.report_trees(&self.env, &self.heads, &mut self.requests);
+        self.merging.agree_on_trees(&self.env, &self.heads, &self.pgs);
+        self.merging.tick(&mut self.store, &self.pgs, &self.resync, &self.split);
+        self.census.tick(&self.env, &self.store, &self.heads, &mut self.merging);
+        self.moves.tick(&self.env);
+        self.scrub.tick(&self.env, &self.store, &mut self.pgs, &self.split);
         self.publish();
-    }
-
-    /// Cancels unordered writes whose token has expired (S20).
-    fn discard_expired(&mut self) {
-        let Some(log_time) = self.log_time.now(MonotonicTime::now()) else { return };
-        let expired = |pending: &Pending| {
-            pending.asks == Asks::Write && pending.authority.as_ref().is_some_and(|by| by.token().expires <= log_time)
-        };
-        let expired = self.pending.matching(expired);
-        self.cancel(expired);
     }
 
     /// Runs the cores until no events are left, then flushes the sockets. Called after every event.
     pub(super) fn settle(&mut self) {
         self.decide();
-        self.advance_cuts();
+        self.advance_barriers();
         self.advance_moves();
-        self.fill_copies();
+        self.grant_resync_permits();
         if self.renewal.is_wanted() {
-            self.ask_for_leases(MonotonicTime::now());
+            let now = MonotonicTime::now();
+            self.renewal.request_leases(&self.env, &self.links, &mut self.connections, &mut self.pgs, now);
         }
         self.connections.flush();
-        let confirmed = self.pending.confirmed();
-        self.counters.confirmed.store(confirmed.0, Ordering::Release);
+        let confirmed = self.requests.confirmed_revision();
+        self.env.counters.confirmed.store(confirmed.0, Ordering::Release);
     }
 
+    /// Passes all queued events to the replication cores and executes their effects.
     pub(super) fn decide(&mut self) {
         let mut effects: Vec<Effect<Payload>> = Vec::new();
-        while let Some((pg, event)) = self.events.pop_front() {
-            let now = self.time();
-            let Some(slot) = self.slots.get_mut(&pg) else { continue };
-            slot.core.handle(now, &self.leases, event, &mut effects);
-            let demand = slot.core.demand();
+        while let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) {
             for effect in effects.drain(..) {
-                self.carry_out(pg, effect);
+                self.execute(pg, effect);
             }
             self.resync.note(pg, demand);
         }
     }
 
-    /// Returns how many units a client write must leave free.
-    pub(super) fn kept_from_clients(&self, may_use_spare: bool) -> usize {
-        if may_use_spare { self.spare_units() / 2 } else { self.spare_units() }
-    }
-
-    /// Returns how many of this device's units are withheld from clients.
-    pub(super) fn spare_units(&self) -> usize {
-        self.resync.spare_units(self.store.stats().units_total)
-    }
-
     /// Grants resync permits to PGs as far as the rebuild policy allows.
-    fn fill_copies(&mut self) {
-        let now = self.time();
+    fn grant_resync_permits(&mut self) {
+        let now = self.env.time();
         while let Some(pg) = self.resync.grant(now) {
-            self.events.push_back((pg, Event::SyncPermit));
+            self.pgs.push(pg, Event::SyncPermit);
             self.decide();
             // Waiting client requests take priority over the next chunk.
             if !self.lanes.incoming.clients.is_empty() {
@@ -412,48 +391,26 @@ impl Worker {
         }
     }
 
-    pub(super) fn time(&self) -> Time {
-        #[cfg(test)]
-        if let Some(tap) = &self.tap {
-            return tap.now;
-        }
-        Time(u64::try_from(MonotonicTime::now().since_boot().as_nanos()).unwrap_or(u64::MAX))
-    }
-
-    pub(super) fn surroundings(&self) -> Surroundings<'_> {
-        Surroundings { map: &self.map, heard: Heard::of(&self.log_time, MonotonicTime::now()) }
-    }
-
     pub(super) fn on_durable(&mut self, durable: Result<Vec<store::Durable>, store::Poison>) {
-        match durable {
-            Ok(durable) => {
-                self.polling.note_event();
-                for store::Durable { pg, through } in durable {
-                    let Some(slot) = self.slots.get_mut(&pg) else { continue };
-                    if let Some(through) = slot.durable(through) {
-                        slot.journal.durable(through, self.own.device, pg);
-                        self.events.push_back((pg, Event::Durable { through }));
-                    }
-                }
-            }
-            Err(poison) => {
-                tracing::error!(device = %self.own.device, error = &poison as &dyn std::error::Error, "device out of service");
-                for (pg, slot) in &mut self.slots {
-                    slot.journal.fail(self.own.device, *pg);
-                    self.events.push_back((*pg, Event::StoreFailed { ticket: slot.fail(), no_space: false }));
-                }
-            }
+        if durable.is_ok() {
+            self.polling.note_event();
         }
+        self.pgs.on_durable(durable);
     }
 
-    pub(super) fn tell_all(&mut self, event: impl Fn() -> Event<Payload>) {
-        let events = self.slots.keys().map(|pg| (*pg, event()));
-        self.events.extend(events);
+    pub(super) fn publish(&mut self) {
+        super::publish::publish(&self.env, &self.store, &self.pgs, &self.requests, &mut self.resync, &self.orphans);
     }
 
-    /// Returns a device's SDS and incarnation according to the map.
-    pub(super) fn member_of(&self, device: DeviceId) -> Option<Member> {
-        let info = self.map.devices.get(&device)?;
-        Some(Member { device, sds: info.sds, incarnation: info.incarnation })
+    /// Borrows the components of client IO.
+    pub(super) fn client_io(&mut self) -> (&mut ClientIo, &mut Requests, RequestContext<'_>) {
+        let Self { clients, requests, env, resync, store, pgs, connections, heads, moves, .. } = self;
+        (clients, requests, RequestContext { env, resync, store, pgs, connections, heads, moves })
+    }
+
+    /// Borrows the components that take a new link into service.
+    fn link_io(&mut self) -> (&mut Links, LinkContext<'_>) {
+        let Self { links, env, connections, pgs, deaths, renewal, .. } = self;
+        (links, LinkContext { env, connections, pgs, deaths, renewal })
     }
 }

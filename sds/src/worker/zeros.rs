@@ -3,79 +3,68 @@
 //! One query covers all chunks whose primary is this device, and is answered at once from memory. It changes nothing
 //! and follows the rules of a read, so it needs no ordering and may be duplicated or late.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
-
-use bytes::Bytes;
-use pflex_common::frames::Frame;
 use pflex_proto::{
-    data::{IoHeader, MAX_ZEROS_CHUNKS, RefusalCode, ZerosReply, ZerosRequest},
-    frame::FrameKind,
+    data::{IoHeader, MAX_ZEROS_CHUNKS, RefusalCode, ZerosReply},
     geometry::CHUNK_SIZE,
     ids::{ChunkId, ChunkIndex, LayerId},
-    token,
 };
 
-use super::{clients::malformed, worker::Worker};
+use super::{env::Env, heads::Heads, pg_table::PgTable};
 use crate::{
-    admission::{Authority, ConnectionId, Intent, Refused, Surroundings},
+    admission::{Authority, Intent, Refused},
     replication::ChunkEntry,
+    store::Store,
 };
 
-impl Worker {
-    pub(super) fn on_zeros(&mut self, id: ConnectionId, frame: &Frame) -> Result<(), Refused> {
-        let ZerosRequest { io, chunks } = token::unsealed(&frame.body).map_err(malformed)?;
-        let (_, authority) = self.admit(id, &io, Intent::Write, None, frame)?;
-        let reply = self.zeros(&io, chunks, &authority)?;
-        self.counters.reads.fetch_add(1, Relaxed);
-        self.counters.completed.fetch_add(1, Relaxed);
-        self.note_use(authority.token().id, false, 0);
-        self.connections.push(id, FrameKind::ZerosReply, frame.header.request_id, &reply, Bytes::new());
-        Ok(())
+/// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.
+pub(super) fn find_zeros(
+    env: &Env,
+    store: &Store,
+    pgs: &PgTable,
+    heads: &mut Heads,
+    io: &IoHeader,
+    chunks: u32,
+    authority: &Authority,
+) -> Result<ZerosReply, Refused> {
+    let last = chunks.checked_sub(1).and_then(|more| io.chunk.index.0.checked_add(more.into()));
+    let Some(last) = last.filter(|_| chunks <= MAX_ZEROS_CHUNKS) else {
+        return Err((RefusalCode::BadRange, format!("{chunks} chunks from {} are no range", io.chunk)).into());
+    };
+    let now = env.surroundings();
+    let volume = authority.is_in_force(now)?;
+    let chunk = |index| ChunkId { index: ChunkIndex(index), ..io.chunk };
+    // A token that allows the first and last chunk allows those between. A volume's last chunk may be partial, so
+    // check one byte.
+    let pg = env.map.pg_of(volume, ChunkIndex(last)).unwrap_or(io.pg);
+    authority.allows(&IoHeader { chunk: chunk(last), pg, offset: 0, length: 1, ..*io }, Intent::Write, now)?;
+    let mut reply = ZerosReply::default();
+    // A failed store's tables are ahead of its disk and cannot be trusted.
+    if store.poison().is_some() {
+        return Ok(reply);
     }
-
-    /// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.
-    fn zeros(&mut self, io: &IoHeader, chunks: u32, authority: &Authority) -> Result<ZerosReply, Refused> {
-        let last = chunks.checked_sub(1).and_then(|more| io.chunk.index.0.checked_add(more.into()));
-        let Some(last) = last.filter(|_| chunks <= MAX_ZEROS_CHUNKS) else {
-            return Err((RefusalCode::BadRange, format!("{chunks} chunks from {} are no range", io.chunk)).into());
+    // If writes to the range are being held, report no zeros: the client then sends the writes, and they wait.
+    let whole_last = IoHeader { chunk: chunk(last), offset: 0, length: CHUNK_SIZE, ..*io };
+    let Some(head) = heads.head_for(&env.map, &whole_last, true) else { return Ok(reply) };
+    let has_data = |place| match &head.view {
+        None => store.has_unit(place),
+        Some(view) => store.place(place).is_some_and(|place| place.first_data(view, 0).is_some()),
+    };
+    let time = env.time();
+    for (nth, chunk) in (0..).zip((io.chunk.index.0..=last).map(chunk)) {
+        let chunk = ChunkId { layer: LayerId(0), ..chunk };
+        let slot = env.map.pg_of(volume, chunk.index).and_then(|pg| pgs.get(&pg));
+        let found = || {
+            let entry = store.chunk(chunk)?;
+            Some(ChunkEntry { chunk, version: entry.version })
         };
-        let map = Arc::clone(&self.map);
-        let now = Surroundings { map: &map, heard: self.surroundings().heard };
-        let volume = authority.is_in_force(now)?;
-        let chunk = |index| ChunkId { index: ChunkIndex(index), ..io.chunk };
-        // A token that allows the first and last chunk allows those between. A volume's last chunk may be partial, so
-        // check one byte.
-        let pg = self.map.pg_of(volume, ChunkIndex(last)).unwrap_or(io.pg);
-        authority.allows(&IoHeader { chunk: chunk(last), pg, offset: 0, length: 1, ..*io }, Intent::Write, now)?;
-        let mut reply = ZerosReply::default();
-        // A failed store's tables are ahead of its disk and cannot be trusted.
-        if self.store.poison().is_some() {
-            return Ok(reply);
+        if let Some(slot) = slot
+            && !has_data(chunk)
+            && slot.core.reads_zeros(time, pgs.leases(), found())
+        {
+            reply.note(nth);
         }
-        // If writes to the range are being held, report no zeros: the client then sends the writes, and they wait.
-        let whole_last = IoHeader { chunk: chunk(last), offset: 0, length: CHUNK_SIZE, ..*io };
-        let Some(head) = self.head_for(&whole_last, true) else { return Ok(reply) };
-        let has_data = |place| match &head.view {
-            None => self.store.has_unit(place),
-            Some(view) => self.store.place(place).is_some_and(|place| place.first_data(view, 0).is_some()),
-        };
-        let time = self.time();
-        for (nth, chunk) in (0..).zip((io.chunk.index.0..=last).map(chunk)) {
-            let chunk = ChunkId { layer: LayerId(0), ..chunk };
-            let slot = self.map.pg_of(volume, chunk.index).and_then(|pg| self.slots.get(&pg));
-            let found = || {
-                let entry = self.store.chunk(chunk)?;
-                Some(ChunkEntry { chunk, version: entry.version })
-            };
-            if let Some(slot) = slot
-                && !has_data(chunk)
-                && slot.core.reads_zeros(time, &self.leases, found())
-            {
-                reply.note(nth);
-            }
-        }
-        Ok(reply)
     }
+    Ok(reply)
 }
 
 #[cfg(test)]
@@ -92,7 +81,7 @@ mod tests {
         admission::{test_authority, test_map},
         replication::{CoreConfig, Event},
         store::{BlockRange, Client, Lane, OrderedWrite, Origin, Run},
-        worker::testing,
+        worker::{testing, worker::Worker, zeros::find_zeros},
     };
 
     const PG: PgId = PgId { pool: PoolId(1), index: pflex_proto::ids::PgIndex(0) };
@@ -103,9 +92,9 @@ mod tests {
         let (config, _reports) = testing::config(device, &meta);
         let (_commands, commands) = tokio::sync::mpsc::channel(1);
         let mut worker = Worker::new(config, Arc::default(), commands);
-        worker.map = Arc::new(test_map(1));
-        worker.log_time.observe(1, LogTime(10), MonotonicTime::now());
-        worker.slot(PG);
+        worker.env.map = Arc::new(test_map(1));
+        worker.env.log_time.observe(1, LogTime(10), MonotonicTime::now());
+        worker.pgs.get_or_create(&worker.links, PG);
         worker
     }
 
@@ -113,22 +102,20 @@ mod tests {
         let config = CoreConfig {
             pg: PG,
             epoch: Epoch(1),
-            primary: Some(worker.own.device),
-            in_sync: vec![worker.own],
+            primary: Some(worker.env.own.device),
+            in_sync: vec![worker.env.own],
             volatility: VolatilityId(1),
             writeback: false,
             forced: false,
             to_activate: false,
         };
-        worker.events.push_back((PG, Event::Config { config, joiners: Vec::new() }));
+        worker.pgs.push(PG, Event::Config { config, joiners: Vec::new() });
         // Long after any lease of an earlier incarnation has expired.
-        let (now, mut effects) = (worker.time().plus(Duration::from_secs(60)), Vec::new());
-        while let Some((pg, event)) = worker.events.pop_front() {
-            let core = &mut worker.slots.get_mut(&pg).unwrap().core;
-            core.handle(now, &worker.leases, event, &mut effects);
-            effects.drain(..).for_each(|effect| worker.carry_out(pg, effect));
+        let (now, mut effects) = (worker.env.time().plus(Duration::from_secs(60)), Vec::new());
+        while let Some((pg, _)) = worker.pgs.handle_next(|| now, &mut effects) {
+            effects.drain(..).for_each(|effect| worker.execute(pg, effect));
         }
-        assert!(worker.slots[&PG].core.is_serving());
+        assert!(worker.pgs[&PG].core.is_serving());
     }
 
     fn write(worker: &mut Worker, index: u64, sequence: u64, run: Run) {
@@ -161,7 +148,8 @@ mod tests {
             offset: 4096,
             length: 4096,
         };
-        let reply = worker.zeros(&io, chunks, &test_authority());
+        let reply =
+            find_zeros(&worker.env, &worker.store, &worker.pgs, &mut worker.heads, &io, chunks, &test_authority());
         reply.map(|reply| reply.iter().collect()).map_err(|refused| refused.code)
     }
 

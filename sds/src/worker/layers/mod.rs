@@ -13,13 +13,16 @@ use pflex_proto::{
     tree::{Counts, Tree, View},
 };
 
-use super::{effects::Fetched, worker::Worker};
 use crate::{
     payload::Payload,
     replication::{
-        BlockRun, ChunkImage, Event, Extent, Fill, LayerBlock, LayerSums, Living, Round, Sums, VerifiedChunk,
+        BlockRun, ChunkImage, Event, Extent, Fill, LayerBlock, LayerSums, Living, Round, Sums, Trees, VerifiedChunk,
     },
     store::{BlockRange, LayerRun, Read, Run, Store},
+    worker::{
+        heads::Heads,
+        reads::{DiskReader, Fetched},
+    },
 };
 
 /// Maximum number of data blocks in one image: 1 MiB, as for a chunk without layers.
@@ -57,18 +60,18 @@ pub(super) struct Search {
     sums: Option<Sums>,
 }
 
-impl Worker {
-    /// Returns the local checksums of a chunk stack, by live layer if `tree` is given.
-    pub(super) fn sums(&self, place: ChunkId, tree: Option<Arc<Tree>>) -> Sums {
-        match tree {
-            None => Sums::Plain(self.store.checksums(place).map(|sums| sums.blocks).unwrap_or_default()),
-            Some(tree) => {
-                let layers = layer_sums(&self.store, place, &tree);
-                Sums::Layers(tree, layers)
-            }
+/// Returns the local checksums of a chunk stack, by live layer if `tree` is given.
+pub(super) fn checksums(store: &Store, place: ChunkId, tree: Option<Arc<Tree>>) -> Sums {
+    match tree {
+        None => Sums::Plain(store.checksums(place).map(|sums| sums.blocks).unwrap_or_default()),
+        Some(tree) => {
+            let layers = layer_sums(store, place, &tree);
+            Sums::Layers(tree, layers)
         }
     }
+}
 
+impl DiskReader<'_> {
     /// Reads the blocks in which another replica differs, lowest layer first, up to the size of one message.
     pub(super) fn read_layered_difference(
         &mut self,
@@ -78,12 +81,12 @@ impl Worker {
         theirs: &[LayerSums],
     ) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let (differs, more) = at_most(compare(&layer_sums(&self.store, chunk, &tree), theirs), MOST_DATA);
+        let (differs, more) = at_most(compare(&layer_sums(self.store, chunk, &tree), theirs), MOST_DATA);
         let mut read = |part: &Differs| {
             (part.says == Says::Data).then(|| self.store.read_through(&tree.alone(part.layer), chunk, part.blocks))
         };
         let parts: Vec<(Differs, Option<Read>)> = differs.into_iter().map(|part| (part, read(&part))).collect();
-        let fetched = self.fetched.clone();
+        let fetched = self.completions.clone();
         tokio::task::spawn_local(async move {
             let runs = read_runs(parts).await;
             let image = runs.map(|runs| ChunkImage { version, tree: Some(tree), runs, more });
@@ -104,7 +107,7 @@ impl Worker {
         verifies: bool,
     ) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let sums = layer_sums(&self.store, chunk, &tree);
+        let sums = layer_sums(self.store, chunk, &tree);
         let left = sums.iter().rev().map(|sums| sums.layer).collect();
         let sums = verifies.then(|| Sums::Layers(Arc::clone(&tree), sums));
         let (bad, by_block) = (Vec::new(), false);
@@ -119,14 +122,14 @@ impl Worker {
                 Some(sums) => Event::Verified { round, chunk, verified: VerifiedChunk { version, sums, bad } },
                 None => Event::UnreadableFound { round, chunk, version, blocks: bad },
             };
-            return self.events.push_back((pg, found));
+            return self.pgs.push(pg, found);
         };
         let (view, range) = (search.tree.alone(layer), search.range);
         let one = |block| BlockRange::new(block, 1);
         let parts = if search.by_block { range.blocks().filter_map(one).collect() } else { vec![range] };
         let reads: Vec<_> =
             parts.into_iter().map(|part| (part, self.store.read_through(&view, search.chunk, part))).collect();
-        let fetched = self.fetched.clone();
+        let fetched = self.completions.clone();
         tokio::task::spawn_local(async move {
             let mut failed = Vec::new();
             for (part, read) in reads {
@@ -144,43 +147,49 @@ impl Worker {
             drop(fetched.send(Fetched::Searched(search)));
         });
     }
+}
 
-    /// Returns a bitmap of the blocks in which a volume differs from snapshot `since`; all blocks if the snapshot was
-    /// just deleted.
-    pub(super) fn differences(&mut self, place: ChunkId, view: Option<&View>, since: VolumeId) -> [u64; BLOCK_WORDS] {
-        let Some((view, base)) = view.zip(self.heads.view(since)) else { return [u64::MAX; BLOCK_WORDS] };
-        self.store.place(place).map(|place| place.differences(view, &base)).unwrap_or_default()
+/// Returns a bitmap of the blocks in which a volume differs from snapshot `since`; all blocks if the snapshot was
+/// just deleted.
+pub(super) fn differences(
+    store: &Store,
+    heads: &mut Heads,
+    place: ChunkId,
+    view: Option<&View>,
+    since: VolumeId,
+) -> [u64; BLOCK_WORDS] {
+    let Some((view, base)) = view.zip(heads.view(since)) else { return [u64::MAX; BLOCK_WORDS] };
+    store.place(place).map(|place| place.differences(view, &base)).unwrap_or_default()
+}
+
+/// Reads a live layer's data for another replica.
+pub(super) fn read_layer(store: &mut Store, of: &Living, chunk: ChunkId, range: BlockRange) -> Read {
+    match &of.tree {
+        None => store.read(chunk, range),
+        Some(tree) => store.read_through(&tree.alone(of.layer), chunk, range),
     }
+}
 
-    /// Reads a live layer's data for another replica.
-    pub(super) fn read_layer(&mut self, of: &Living, chunk: ChunkId, range: BlockRange) -> Read {
-        match &of.tree {
-            None => self.store.read(chunk, range),
-            Some(tree) => self.store.read_through(&tree.alone(of.layer), chunk, range),
-        }
-    }
+/// Whether this replica can supply a block of a living layer for a repair. A hole stands for zeros that the other replica
+/// has written, but only by the tree in force here: by an older one, the block may have been merged into another layer.
+pub(super) fn can_supply(store: &Store, trees: &Trees, of: &Living, place: ChunkId, extent: Extent) -> bool {
+    let Some(tree) = &of.tree else { return true };
+    let reads_zeros = |block| store.holder(&tree.view(of.layer), place, block).is_none();
+    holder(store, of, place, extent).is_some()
+        || (trees.get(&place.vtree) == Some(tree)
+            && tree.counts(of.layer) == Counts::As(of.layer)
+            && u16::try_from(extent.offset / BLOCK_SIZE).is_ok_and(reads_zeros))
+}
 
-    /// Whether this replica can supply a block of a living layer for a repair. A hole stands for zeros that the other replica
-    /// has written, but only by the tree in force here: by an older one, the block may have been merged into another layer.
-    pub(super) fn can_supply(&self, of: &Living, place: ChunkId, extent: Extent) -> bool {
-        let Some(tree) = &of.tree else { return true };
-        let reads_zeros = |block| self.store.holder(&tree.view(of.layer), place, block).is_none();
-        self.holder(of, place, extent).is_some()
-            || (self.trees.get(&place.vtree) == Some(tree)
-                && tree.counts(of.layer) == Counts::As(of.layer)
-                && u16::try_from(extent.offset / BLOCK_SIZE).is_ok_and(reads_zeros))
-    }
-
-    /// Finds the stored layer that holds a block of a live layer. Returns that layer's chunk id and the block's
-    /// checksum.
-    pub(super) fn holder(&self, of: &Living, place: ChunkId, extent: Extent) -> Option<(ChunkId, u32)> {
-        let block = u16::try_from(extent.offset / BLOCK_SIZE).ok()?;
-        match &of.tree {
-            None => Some((place, *self.store.checksums(place)?.blocks.get(usize::from(block))?)),
-            Some(tree) => {
-                let (layer, checksum) = self.store.holder(&tree.alone(of.layer), place, block)?;
-                Some((ChunkId { layer, ..place }, checksum))
-            }
+/// Finds the stored layer that holds a block of a live layer. Returns that layer's chunk id and the block's
+/// checksum.
+pub(super) fn holder(store: &Store, of: &Living, place: ChunkId, extent: Extent) -> Option<(ChunkId, u32)> {
+    let block = u16::try_from(extent.offset / BLOCK_SIZE).ok()?;
+    match &of.tree {
+        None => Some((place, *store.checksums(place)?.blocks.get(usize::from(block))?)),
+        Some(tree) => {
+            let (layer, checksum) = store.holder(&tree.alone(of.layer), place, block)?;
+            Some((ChunkId { layer, ..place }, checksum))
         }
     }
 }

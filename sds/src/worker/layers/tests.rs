@@ -10,7 +10,7 @@ use crate::{
     device::MemoryDevice,
     replication::{ClientKey, Effect, EffectTicket, OrderedWrite, WriteKind},
     store::Geometry,
-    worker::testing,
+    worker::{testing, worker::Worker},
 };
 
 const PG: PgId = PgId { pool: pflex_proto::ids::PoolId(1), index: pflex_proto::ids::PgIndex(0) };
@@ -38,8 +38,8 @@ impl Copy {
         let (_commands, commands) = mpsc::channel(1);
         let mut worker = Worker::new(config, Arc::default(), commands);
         let (sender, fetched) = mpsc::unbounded_channel();
-        worker.fetched = sender;
-        worker.slot(PG);
+        worker.read_completions = sender;
+        worker.pgs.get_or_create(&worker.links, PG);
         Self { worker, device, fetched, ticket: 0 }
     }
 
@@ -51,13 +51,13 @@ impl Copy {
     /// Executes an effect and waits until all changes are durable.
     async fn change(&mut self, effect: impl FnOnce(EffectTicket) -> Effect<Payload>) {
         let ticket = self.next();
-        self.worker.carry_out(PG, effect(ticket));
-        assert!(!self.worker.slots[&PG].failed, "it is taken");
+        self.worker.execute(PG, effect(ticket));
+        assert!(!self.worker.pgs[&PG].failed, "it is taken");
         while self.worker.store.stats().pending_changes > 0 {
             let durable = self.worker.store.durable().await;
             self.worker.on_durable(durable);
         }
-        self.worker.events.clear();
+        self.worker.pgs.events_mut().clear();
     }
 
     /// Writes a block, or zeros.
@@ -79,18 +79,18 @@ impl Copy {
 
     /// Executes an effect and returns the resulting event for the replication core.
     async fn ask(&mut self, effect: Effect<Payload>) -> Event<Payload> {
-        self.worker.events.clear();
-        self.worker.carry_out(PG, effect);
-        while self.worker.events.is_empty() {
+        self.worker.pgs.events_mut().clear();
+        self.worker.execute(PG, effect);
+        while self.worker.pgs.events().is_empty() {
             let fetched = self.fetched.recv().await.expect("it answers");
-            self.worker.on_fetched(fetched);
+            self.worker.disk_reader().on_completion(fetched);
         }
-        self.worker.events.pop_front().expect("just seen").1
+        self.worker.pgs.events_mut().pop_front().expect("just seen").1
     }
 
     /// Returns the image that makes `other` equal to this replica.
     async fn image_for(&mut self, other: &Self, tree: &Arc<Tree>) -> ChunkImage<Payload> {
-        let theirs = other.worker.sums(place(), Some(Arc::clone(tree)));
+        let theirs = checksums(&other.worker.store, place(), Some(Arc::clone(tree)));
         let found = self.ask(Effect::ReadDifference { round: Round(1), chunk: place(), theirs }).await;
         let Event::DifferenceRead { image: Some(image), .. } = found else { panic!("{found:?}") };
         image
@@ -247,7 +247,10 @@ async fn copies_with_more_layers_than_one_message_has_become_equal_part_by_part(
             parts += 1;
         }
         assert_eq!(parts, 4);
-        assert_eq!(joiner.worker.sums(place(), Some(Arc::clone(&tree))), primary.worker.sums(place(), Some(tree)));
+        assert_eq!(
+            checksums(&joiner.worker.store, place(), Some(Arc::clone(&tree))),
+            checksums(&primary.worker.store, place(), Some(tree))
+        );
     })
     .await;
 }
@@ -324,7 +327,7 @@ async fn a_hole_repairs_written_zeros_unless_the_layer_may_have_been_merged() {
         for (in_force, layer, expected) in
             [(&with, LayerId(0), zeros), (&without, LayerId(0), None), (&with, head, None)]
         {
-            copy.worker.trees = Arc::new([(place().vtree, Arc::clone(in_force))].into());
+            copy.worker.pgs.set_trees(Arc::new([(place().vtree, Arc::clone(in_force))].into()));
             let of = Living { layer, tree: Some(Arc::clone(&with)) };
             let found =
                 copy.ask(Effect::ReadBlocks { round: Round(1), chunk: place(), of, extent: Extent::block(1) }).await;

@@ -8,7 +8,7 @@
 
 mod round;
 mod source;
-mod target;
+pub(super) mod target;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -19,8 +19,26 @@ use pflex_proto::{
 };
 
 use self::{round::Round, source::Piece};
-use super::worker::Worker;
-use crate::replication::RequestId;
+use crate::{
+    replication::RequestId,
+    store::Store,
+    worker::{
+        connections::Connections, env::Env, heads::Heads, links::Links, pg_table::PgTable, requests::Requests,
+        sorting::PgSplit,
+    },
+};
+
+/// What the sending side of a volume move may touch.
+pub(super) struct MoveContext<'a> {
+    pub(super) env: &'a Env,
+    pub(super) store: &'a Store,
+    pub(super) heads: &'a Heads,
+    pub(super) pgs: &'a mut PgTable,
+    pub(super) links: &'a mut Links,
+    pub(super) connections: &'a mut Connections,
+    /// Allocates the request ids of reads.
+    pub(super) requests: &'a mut Requests,
+}
 
 /// The volume moves that involve this device.
 #[derive(Debug, Default)]
@@ -50,28 +68,29 @@ impl Moves {
     pub(super) fn lead_lost(&mut self, pg: PgId) {
         self.outgoing.values_mut().for_each(|round| round.give_up(pg));
     }
-}
 
-impl Worker {
-    /// Updates the moves from the map that was just put in force.
-    pub(super) fn follow_moves(&mut self) {
-        let map = std::sync::Arc::clone(self.heads.map());
-        let pool = map.devices.get(&self.own.device).and_then(|device| map.pools.get(&device.pool?));
-        let mut before = std::mem::take(&mut self.moves.outgoing);
-        let was_incoming = std::mem::take(&mut self.moves.incoming);
+    /// Updates the moves from the map that was just put in force. Returns the pseudo volumes of the incoming moves
+    /// that have ended.
+    pub(super) fn follow_map(&mut self, env: &Env, heads: &Heads) -> BTreeSet<VolumeId> {
+        let map = heads.map();
+        let pool = map.devices.get(&env.own.device).and_then(|device| map.pools.get(&device.pool?));
+        let mut before = std::mem::take(&mut self.outgoing);
+        let was_incoming = std::mem::take(&mut self.incoming);
         for ((tree, moving), pool) in map.moves().filter_map(|found| Some((found, pool?))) {
             if moving.to_pool == pool.id {
-                self.moves.incoming.insert(moving.to_tree, moving.clone());
+                self.incoming.insert(moving.to_tree, moving.clone());
             }
             if tree.pool == pool.id {
-                self.moves.outgoing.insert(tree.id, Round::after(before.remove(&tree.id), tree, moving, pool.pg_count));
+                self.outgoing.insert(tree.id, Round::after(before.remove(&tree.id), tree, moving, pool.pg_count));
             }
         }
-        // Recall the writes of finished moves: a late block could land under a layer that has been merged.
-        let over = was_incoming.keys().filter(|tree| !self.moves.incoming.contains_key(tree));
-        self.call_back(&over.map(|tree| VolumeId(tree.0)).collect());
+        was_incoming.keys().filter(|tree| !self.incoming.contains_key(tree)).map(|tree| VolumeId(tree.0)).collect()
+    }
 
-        let Moves { outgoing, pieces, .. } = &mut self.moves;
+    /// Drops the pieces of rounds that have ended, and dials the devices of the target pools.
+    pub(super) fn retarget(&mut self, heads: &Heads, links: &mut Links, connections: &mut Connections) {
+        let map = heads.map();
+        let Moves { outgoing, pieces, .. } = self;
         pieces.retain(|request, piece| {
             outgoing.get(&piece.place.vtree).is_some_and(|round| round.awaits(piece.place, *request))
         });
@@ -79,38 +98,44 @@ impl Worker {
         let targets = map.devices.values().filter(|device| device.pool.is_some_and(|pool| pools.contains(&pool)));
         let targets =
             targets.filter_map(|device| Some((device.id, (device.sds, map.sds.get(&device.sds)?.data.clone()?))));
-        for unused in self.links.dial_targets(&targets.collect()) {
-            self.close(unused);
+        for unused in links.dial_targets(&targets.collect()) {
+            links.close_target(connections, unused);
         }
-        self.moves.has_work = true;
+        self.has_work = true;
     }
 
     /// Times out unanswered pieces and retries failed steps. Runs every tick.
-    pub(super) fn tick_moves(&mut self) {
-        let now = self.time();
-        let late = self.moves.pieces.iter().filter(|(_, piece)| piece.deadline <= now);
+    pub(super) fn tick(&mut self, env: &Env) {
+        let now = env.time();
+        let late = self.pieces.iter().filter(|(_, piece)| piece.deadline <= now);
         for request in late.map(|(request, _)| *request).collect::<Vec<_>>() {
-            self.on_copied(request, Err("a server of the new pool does not answer".to_owned()));
+            self.on_copied(env, request, Err("a server of the new pool does not answer".to_owned()));
         }
-        self.moves.outgoing.values_mut().for_each(Round::tick);
-        self.moves.has_work |= !self.moves.outgoing.is_empty();
+        self.outgoing.values_mut().for_each(Round::tick);
+        self.has_work |= !self.outgoing.is_empty();
     }
 
-    /// Copies more data and publishes the progress. Runs in every loop iteration.
-    pub(super) fn advance_moves(&mut self) {
-        if !std::mem::take(&mut self.moves.has_work) {
-            return;
+    /// Copies more data if an event may have allowed it. Returns `false` if there was no such event.
+    pub(super) fn advance(&mut self, cx: &mut MoveContext<'_>, split: &PgSplit) -> bool {
+        if !std::mem::take(&mut self.has_work) {
+            return false;
         }
         // Chunk stacks change their PG during a PG split, so wait; the round restarts afterwards.
-        let trees = self.moves.outgoing.keys().filter(|_| self.unsorted.is_none());
+        let trees = self.outgoing.keys().filter(|_| !split.is_pending());
         for tree in trees.copied().collect::<Vec<_>>() {
-            self.copy_more(tree);
+            self.copy_more(cx, tree);
         }
-        self.decide();
-        if self.moves.outgoing.values().any(Round::slows_writes) {
-            self.release_gate();
-        }
-        let progress: Vec<_> = self.moves.outgoing.values().map(Round::progress).collect();
-        self.counters.layers.send_if_modified(|layers| std::mem::replace(&mut layers.moves, progress) != layers.moves);
+        true
+    }
+
+    /// Returns whether any move throttles client writes.
+    pub(super) fn throttles_writes(&self) -> bool {
+        self.outgoing.values().any(Round::slows_writes)
+    }
+
+    /// Publishes the progress for the MDM leader.
+    pub(super) fn publish(&self, env: &Env) {
+        let progress: Vec<_> = self.outgoing.values().map(Round::progress).collect();
+        env.counters.layers.send_if_modified(|layers| std::mem::replace(&mut layers.moves, progress) != layers.moves);
     }
 }

@@ -24,7 +24,17 @@ use super::round::{NO_SPACE, Round, Step};
 use crate::{
     payload::Payload,
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
-    worker::{clients::is_zeros, connection::MAX_UNSENT_BYTES, worker::Worker},
+    store::Store,
+    worker::{
+        connection::MAX_UNSENT_BYTES,
+        connections::Connections,
+        env::Env,
+        heads::Heads,
+        links::Links,
+        moves::{MoveContext, Moves},
+        pg_table::PgTable,
+        requests::is_zeros,
+    },
 };
 
 /// Maximum number of chunk stacks in flight per move.
@@ -48,72 +58,31 @@ pub(super) struct Piece {
     extent: Extent,
 }
 
-impl Worker {
+impl Moves {
     /// Continues the current round of the move out of `tree`.
-    pub(super) fn copy_more(&mut self, tree: VtreeId) {
-        let Some(mut round) = self.moves.outgoing.remove(&tree) else { return };
+    pub(super) fn copy_more(&mut self, cx: &mut MoveContext<'_>, tree: VtreeId) {
+        let Some(mut round) = self.outgoing.remove(&tree) else { return };
         if round.groups.is_empty() {
-            self.begin_listing(tree, &mut round);
+            begin_listing(cx.env, cx.heads, cx.pgs, tree, &mut round);
         }
         round.jobs.retain(|_, job| !job.steps.is_empty());
-        self.list_places(&mut round);
-        let zeros = self.begin_steps(&mut round);
+        self.list_stacks(cx.store, &mut round);
+        let zeros = self.begin_steps(cx, &mut round);
         if round.next.is_none() && round.jobs.is_empty() {
             round.done.append(&mut round.groups);
         }
-        self.moves.outgoing.insert(tree, round);
+        self.outgoing.insert(tree, round);
         for request in zeros {
-            self.send_piece(request, None);
+            self.send_piece(cx.env, cx.links, cx.connections, request, None);
         }
     }
 
-    /// Starts listing the unfinished PGs whose primary is here.
-    fn begin_listing(&self, tree: VtreeId, round: &mut Round) {
-        let leads = |slot: &crate::worker::slot::Slot| {
-            slot.core.is_serving() && slot.config.as_ref().is_some_and(|newest| newest.primary == Some(self.own.device))
-        };
-        let served = self.slots.iter().filter(|(pg, slot)| leads(slot) && !round.done.contains(pg));
-        round.groups = served.map(|(pg, _)| *pg).filter(|_| round.moving.round > 0).collect();
-        round.next = (!round.groups.is_empty()).then_some(ChunkId { vtree: tree, ..ChunkId::default() });
-        if round.moving.last && round.next.is_some() {
-            self.list_operations(tree, round);
-        }
-    }
-
-    /// Adds steps that transfer the ids of executed writes which clients may still resend (L17).
-    fn list_operations(&self, tree: VtreeId, round: &mut Round) {
-        let map = self.heads.map();
-        let tables = round.groups.iter().filter_map(|pg| Some((*pg, self.slots.get(pg)?.core.operations())));
-        let tables: Vec<_> = tables.collect();
-        // A client's low-water mark applies to all PGs, and most of them have not seen the newest one.
-        let mut low_waters: HashMap<ClientKey, OperationId> = HashMap::new();
-        for (client, mark) in tables.iter().flat_map(|(_, table)| &table.low_waters) {
-            low_waters.entry(*client).and_modify(|known| *known = (*known).max(*mark)).or_insert(*mark);
-        }
-        let closed_layer = |volume| map.trees.get(&tree)?.layers.below(map.volumes.get(&volume)?.layers.head);
-        for (pg, entry) in tables.iter().flat_map(|(pg, table)| table.entries.iter().map(move |entry| (*pg, entry))) {
-            let ClientKey { sdc, volume } = entry.client;
-            let low_water = low_waters.get(&entry.client).copied().unwrap_or_default();
-            // The entry may name an earlier tree of the volume, if a previous move left the chunk stack in the same PG.
-            let place = ChunkId { vtree: tree, ..entry.chunk };
-            let is_here = pg_of(tree, place.index, round.pg_count) == pg.index;
-            if is_here
-                && entry.operation >= low_water
-                && round.moving.volumes.contains(&volume)
-                && let Some(layer) = closed_layer(volume)
-            {
-                let write = ExecutedWrite { sdc, volume, operation: entry.operation, low_water };
-                round.add(pg, place, Step::Remember(write, layer));
-            }
-        }
-    }
-
-    fn list_places(&mut self, round: &mut Round) {
+    fn list_stacks(&mut self, store: &Store, round: &mut Round) {
         let Some(first) = round.next.take() else { return };
-        for (listed, place) in self.store.places_of_tree(first).enumerate() {
+        for (listed, place) in store.places_of_tree(first).enumerate() {
             if round.jobs.len() >= MAX_JOBS || listed >= LISTED_PER_TURN {
                 round.next = Some(place.id);
-                self.moves.has_work |= listed >= LISTED_PER_TURN;
+                self.has_work |= listed >= LISTED_PER_TURN;
                 return;
             }
             let copied = |layer| match round.part.counts(layer) {
@@ -129,75 +98,72 @@ impl Worker {
     }
 
     /// Starts the next step of each chunk stack that is ready. Returns the pieces of zeros, which need no read.
-    fn begin_steps(&mut self, round: &mut Round) -> Vec<RequestId> {
-        let (now, mut zeros) = (self.time(), Vec::new());
-        let mut bytes: u32 = self.moves.pieces.values().map(|piece| piece.extent.length).sum();
+    fn begin_steps(&mut self, cx: &mut MoveContext<'_>, round: &mut Round) -> Vec<RequestId> {
+        let (now, mut zeros) = (cx.env.time(), Vec::new());
+        let mut bytes: u32 = self.pieces.values().map(|piece| piece.extent.length).sum();
         for (place, job) in round.jobs.iter_mut().filter(|(_, job)| job.awaited.is_empty() && job.not_before <= now) {
-            if bytes >= MAX_BYTES || self.moves.pieces.len() >= MAX_PIECES {
+            if bytes >= MAX_BYTES || self.pieces.len() >= MAX_PIECES {
                 break;
             }
-            let epoch = self.slots.get(&job.pg).and_then(|slot| slot.core.epoch());
+            let epoch = cx.pgs.get(&job.pg).and_then(|slot| slot.core.epoch());
             let (Some(step), Some(epoch)) = (job.steps.front().copied(), epoch) else { continue };
-            for (extent, view) in self.pieces_of(&round.part, *place, step) {
-                let request = self.pending.next_id();
+            for (extent, view) in pieces_of(cx.store, &round.part, *place, step) {
+                let request = cx.requests.next_id();
                 job.awaited.insert(request);
                 bytes += extent.length;
-                self.moves.pieces.insert(request, Piece { place: *place, deadline: now.plus(PATIENCE), step, extent });
+                self.pieces.insert(request, Piece { place: *place, deadline: now.plus(PATIENCE), step, extent });
                 let Some(view) = view else {
                     zeros.push(request);
                     continue;
                 };
                 let read = ClientRead { request, epoch, chunk: *place, head: Head::of(step.layer(), view), extent };
-                self.events.push_back((job.pg, Event::Read(read)));
+                cx.pgs.push(job.pg, Event::Read(read));
             }
             if job.awaited.is_empty() {
                 // Everything that the layer had in this chunk stack is hidden or was trimmed.
                 job.steps.pop_front();
-                self.moves.has_work = true;
+                self.has_work = true;
             }
         }
         zeros
     }
 
-    /// Returns the pieces of a step, each with the view to read it through, or `None` for zeros.
-    fn pieces_of(&self, part: &Tree, place: ChunkId, step: Step) -> Vec<(Extent, Option<Arc<View>>)> {
-        match step {
-            Step::Remember(_, layer) => {
-                vec![(Extent { offset: 0, length: BLOCK_SIZE }, Some(Arc::new(part.view(layer))))]
-            }
-            Step::Layer(layer) => {
-                let Some(sums) = self.store.sums(place, part).into_iter().find(|sums| sums.layer == layer) else {
-                    return Vec::new();
-                };
-                let view = Arc::new(part.alone(layer));
-                let data = runs(&sums.written).into_iter().map(|extent| (extent, Some(Arc::clone(&view))));
-                data.chain(runs(&sums.zeroed).into_iter().map(|extent| (extent, None))).collect()
-            }
-        }
-    }
-
     /// Handles the replication core's result for the read of a piece.
-    pub(in crate::worker) fn on_piece_read(&mut self, request: RequestId, outcome: Outcome<Payload>) {
-        let Some(Piece { place, step, .. }) = self.moves.pieces.get(&request).copied() else { return };
+    pub(in crate::worker) fn on_piece_read(
+        &mut self,
+        env: &Env,
+        links: &mut Links,
+        connections: &mut Connections,
+        request: RequestId,
+        outcome: Outcome<Payload>,
+    ) {
+        let Some(Piece { place, step, .. }) = self.pieces.get(&request).copied() else { return };
         match outcome {
             Outcome::Read { data } if matches!(step, Step::Remember(..)) && is_zeros(&data) => {
-                self.send_piece(request, None)
+                self.send_piece(env, links, connections, request, None)
             }
-            Outcome::Read { data } => self.send_piece(request, Some(data)),
-            Outcome::Refused(refusal) => self.on_copied(request, Err(format!("reading chunk {place}: {refusal}"))),
+            Outcome::Read { data } => self.send_piece(env, links, connections, request, Some(data)),
+            Outcome::Refused(refusal) => self.on_copied(env, request, Err(format!("reading chunk {place}: {refusal}"))),
             Outcome::Written { .. } | Outcome::Flushed { .. } => {}
         }
     }
 
-    fn send_piece(&mut self, request: RequestId, data: Option<Payload>) {
-        let Some(Piece { place, step, extent, .. }) = self.moves.pieces.get(&request).copied() else { return };
-        let Some(moving) = self.moves.outgoing.get(&place.vtree).map(|round| &round.moving) else { return };
+    fn send_piece(
+        &mut self,
+        env: &Env,
+        links: &mut Links,
+        connections: &mut Connections,
+        request: RequestId,
+        data: Option<Payload>,
+    ) {
+        let Some(Piece { place, step, extent, .. }) = self.pieces.get(&request).copied() else { return };
+        let Some(moving) = self.outgoing.get(&place.vtree).map(|round| &round.moving) else { return };
         let chunk = ChunkId { vtree: moving.to_tree, layer: step.layer(), index: place.index };
-        let pg_count = self.map.pools.get(&moving.to_pool).map_or(1, |pool| pool.pg_count);
+        let pg_count = env.map.pools.get(&moving.to_pool).map_or(1, |pool| pool.pg_count);
         let pg = PgId { pool: moving.to_pool, index: pg_of(chunk.vtree, chunk.index, pg_count) };
-        let route = self.map.pgs.get(&pg).and_then(|config| Some((config.epoch, self.links.target(config.primary?)?)));
+        let route = env.map.pgs.get(&pg).and_then(|config| Some((config.epoch, links.target(config.primary?)?)));
         let Some((epoch, link)) = route else {
-            return self.on_copied(request, Err(format!("no primary of placement group {pg} is reached")));
+            return self.on_copied(env, request, Err(format!("no primary of placement group {pg} is reached")));
         };
         let executed = match step {
             Step::Layer(_) => None,
@@ -205,15 +171,15 @@ impl Worker {
         };
         let (checksums, payload) = data.map_or((Vec::new(), Bytes::new()), |data| (data.checksums.to_vec(), data.data));
         let copy = CopyRequest { pg, epoch, chunk, offset: extent.offset, length: extent.length, checksums, executed };
-        self.connections.push(link, FrameKind::Copy, request.0, &copy, payload);
+        connections.push(link, FrameKind::Copy, request.0, &copy, payload);
         // Unanswered pieces are resent, and would pile up if the target has stopped reading.
-        if self.connections.get(link).is_some_and(|link| link.outgoing.unsent_bytes() > MAX_UNSENT_BYTES) {
-            self.close(link);
+        if connections.get(link).is_some_and(|link| link.outgoing.unsent_bytes() > MAX_UNSENT_BYTES) {
+            links.close_target(connections, link);
         }
     }
 
     /// Handles a reply from a primary of the target tree.
-    pub(in crate::worker) fn on_target_frame(&mut self, frame: &Frame) {
+    pub(in crate::worker) fn on_target_frame(&mut self, env: &Env, frame: &Frame) {
         let why =
             |refusal: Refusal| if refusal.code == RefusalCode::NoSpace { NO_SPACE.to_owned() } else { refusal.why };
         let outcome = if frame.header.kind == FrameKind::WriteReply {
@@ -221,17 +187,75 @@ impl Worker {
         } else {
             Err(frame.message::<Refusal>().map_or_else(|error| error.to_string(), why))
         };
-        self.on_copied(RequestId(frame.header.request_id), outcome);
+        self.on_copied(env, RequestId(frame.header.request_id), outcome);
     }
 
     /// Records that a piece is durable in the target tree, or has failed.
-    pub(in crate::worker) fn on_copied(&mut self, request: RequestId, outcome: Result<(), String>) {
-        let Some(Piece { place, extent, .. }) = self.moves.pieces.remove(&request) else { return };
-        let now = self.time();
-        if let Some(round) = self.moves.outgoing.get_mut(&place.vtree) {
+    pub(in crate::worker) fn on_copied(&mut self, env: &Env, request: RequestId, outcome: Result<(), String>) {
+        let Some(Piece { place, extent, .. }) = self.pieces.remove(&request) else { return };
+        let now = env.time();
+        if let Some(round) = self.outgoing.get_mut(&place.vtree) {
             round.answered(place, request, outcome.map(|()| extent.length), now);
         }
-        self.moves.has_work = true;
+        self.has_work = true;
+    }
+}
+
+/// Starts listing the unfinished PGs whose primary is here.
+fn begin_listing(env: &Env, heads: &Heads, pgs: &PgTable, tree: VtreeId, round: &mut Round) {
+    let leads = |slot: &crate::worker::slot::Slot| {
+        slot.core.is_serving() && slot.config.as_ref().is_some_and(|newest| newest.primary == Some(env.own.device))
+    };
+    let served = pgs.iter().filter(|(pg, slot)| leads(slot) && !round.done.contains(pg));
+    round.groups = served.map(|(pg, _)| *pg).filter(|_| round.moving.round > 0).collect();
+    round.next = (!round.groups.is_empty()).then_some(ChunkId { vtree: tree, ..ChunkId::default() });
+    if round.moving.last && round.next.is_some() {
+        list_operations(heads, pgs, tree, round);
+    }
+}
+
+/// Adds steps that transfer the ids of executed writes which clients may still resend (L17).
+fn list_operations(heads: &Heads, pgs: &PgTable, tree: VtreeId, round: &mut Round) {
+    let map = heads.map();
+    let tables = round.groups.iter().filter_map(|pg| Some((*pg, pgs.get(pg)?.core.operations())));
+    let tables: Vec<_> = tables.collect();
+    // A client's low-water mark applies to all PGs, and most of them have not seen the newest one.
+    let mut low_waters: HashMap<ClientKey, OperationId> = HashMap::new();
+    for (client, mark) in tables.iter().flat_map(|(_, table)| &table.low_waters) {
+        low_waters.entry(*client).and_modify(|known| *known = (*known).max(*mark)).or_insert(*mark);
+    }
+    let closed_layer = |volume| map.trees.get(&tree)?.layers.below(map.volumes.get(&volume)?.layers.head);
+    for (pg, entry) in tables.iter().flat_map(|(pg, table)| table.entries.iter().map(move |entry| (*pg, entry))) {
+        let ClientKey { sdc, volume } = entry.client;
+        let low_water = low_waters.get(&entry.client).copied().unwrap_or_default();
+        // The entry may name an earlier tree of the volume, if a previous move left the chunk stack in the same PG.
+        let place = ChunkId { vtree: tree, ..entry.chunk };
+        let is_here = pg_of(tree, place.index, round.pg_count) == pg.index;
+        if is_here
+            && entry.operation >= low_water
+            && round.moving.volumes.contains(&volume)
+            && let Some(layer) = closed_layer(volume)
+        {
+            let write = ExecutedWrite { sdc, volume, operation: entry.operation, low_water };
+            round.add(pg, place, Step::Remember(write, layer));
+        }
+    }
+}
+
+/// Returns the pieces of a step, each with the view to read it through, or `None` for zeros.
+fn pieces_of(store: &Store, part: &Tree, place: ChunkId, step: Step) -> Vec<(Extent, Option<Arc<View>>)> {
+    match step {
+        Step::Remember(_, layer) => {
+            vec![(Extent { offset: 0, length: BLOCK_SIZE }, Some(Arc::new(part.view(layer))))]
+        }
+        Step::Layer(layer) => {
+            let Some(sums) = store.sums(place, part).into_iter().find(|sums| sums.layer == layer) else {
+                return Vec::new();
+            };
+            let view = Arc::new(part.alone(layer));
+            let data = runs(&sums.written).into_iter().map(|extent| (extent, Some(Arc::clone(&view))));
+            data.chain(runs(&sums.zeroed).into_iter().map(|extent| (extent, None))).collect()
+        }
     }
 }
 

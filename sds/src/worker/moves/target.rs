@@ -20,81 +20,97 @@ use crate::{
     replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
     store::BlockRange,
     worker::{
-        effects::copied_if_small,
+        connection::copied_if_small,
+        env::Env,
+        moves::Moves,
         pending::{Asks, Pending},
+        pg_table::PgTable,
+        requests::{RequestContext, Requests},
         spans::RequestSpan,
-        worker::Worker,
     },
 };
 
-impl Worker {
-    pub(in crate::worker) fn on_source_frame(&mut self, id: ConnectionId, frame: &Frame) {
-        match frame.message::<CopyRequest>() {
-            Ok(copy) if frame.header.kind == FrameKind::Copy => {
-                self.on_copy(id, frame.header.request_id, &copy, &frame.payload)
-            }
-            Ok(_) | Err(_) => {
-                tracing::warn!(kind = ?frame.header.kind, "a frame has no place on the link of a move; closing");
-                self.close(id);
-            }
+/// Handles a frame from a primary of the source tree.
+pub(in crate::worker) fn on_source_frame(
+    requests: &mut Requests,
+    cx: &mut RequestContext<'_>,
+    id: ConnectionId,
+    frame: &Frame,
+) {
+    match frame.message::<CopyRequest>() {
+        Ok(copy) if frame.header.kind == FrameKind::Copy => {
+            on_copy(requests, cx, id, frame.header.request_id, &copy, &frame.payload)
+        }
+        Ok(_) | Err(_) => {
+            tracing::warn!(kind = ?frame.header.kind, "a frame has no place on the link of a move; closing");
+            cx.connections.close(id);
         }
     }
+}
 
-    pub(in crate::worker) fn on_copy(
-        &mut self,
-        connection: ConnectionId,
-        frame_request: u64,
-        copy: &CopyRequest,
-        payload: &Bytes,
-    ) {
-        let (head, kind) = match self.head_of_copy(copy).and_then(|head| Ok((head, content(copy, payload)?))) {
+pub(in crate::worker) fn on_copy(
+    requests: &mut Requests,
+    cx: &mut RequestContext<'_>,
+    connection: ConnectionId,
+    frame_request: u64,
+    copy: &CopyRequest,
+    payload: &Bytes,
+) {
+    let (head, kind) =
+        match cx.moves.head_of_copy(cx.env, cx.pgs, copy).and_then(|head| Ok((head, content(copy, payload)?))) {
             Ok(checked) => checked,
-            Err((code, why)) => return self.refuse(connection, frame_request, code, why.to_owned(), None),
+            Err((code, why)) => return cx.connections.refuse(connection, frame_request, code, why.to_owned()),
         };
-        // The target tree's id serves as a pseudo volume id; no real volume has that number.
-        let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
-        let extent = Extent { offset: copy.offset, length: copy.length };
-        let request = self.pending.add(Pending {
-            connection,
-            frame_request,
-            sdc,
-            volume,
-            pg: copy.pg,
-            extent,
-            asks: Asks::Write,
-            since: MonotonicTime::now(),
-            creates: None,
-            called_back: false,
-            authority: None,
-            span: RequestSpan::default(),
-        });
-        let of_move = ExecutedWrite { sdc, volume, operation: OperationId(0), low_water: OperationId(0) };
-        let ExecutedWrite { sdc, volume, operation, low_water } = copy.executed.unwrap_or(of_move);
-        let write = ClientWrite {
-            request,
-            epoch: copy.epoch,
-            client: ClientKey { sdc, volume },
-            operation,
-            low_water,
-            chunk: ChunkId { layer: LayerId(0), ..copy.chunk },
-            head,
-            extent,
-            kind,
-            merge: false,
-            creates_chunk: false,
-            spare: false,
-            fua: true,
-            trace: None,
-        };
-        self.submit_write(copy.pg, write);
-    }
+    // The target tree's id serves as a pseudo volume id; no real volume has that number.
+    let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
+    let extent = Extent { offset: copy.offset, length: copy.length };
+    let request = requests.add(Pending {
+        connection,
+        frame_request,
+        sdc,
+        volume,
+        pg: copy.pg,
+        extent,
+        asks: Asks::Write,
+        since: MonotonicTime::now(),
+        creates: None,
+        called_back: false,
+        authority: None,
+        span: RequestSpan::default(),
+    });
+    let of_move = ExecutedWrite { sdc, volume, operation: OperationId(0), low_water: OperationId(0) };
+    let ExecutedWrite { sdc, volume, operation, low_water } = copy.executed.unwrap_or(of_move);
+    let write = ClientWrite {
+        request,
+        epoch: copy.epoch,
+        client: ClientKey { sdc, volume },
+        operation,
+        low_water,
+        chunk: ChunkId { layer: LayerId(0), ..copy.chunk },
+        head,
+        extent,
+        kind,
+        merge: false,
+        creates_chunk: false,
+        spare: false,
+        fua: true,
+        trace: None,
+    };
+    requests.submit_write(cx, copy.pg, write);
+}
 
-    fn head_of_copy(&self, CopyRequest { chunk, pg, .. }: &CopyRequest) -> Result<Head, (RefusalCode, &'static str)> {
-        let moving = self.moves.incoming.get(&chunk.vtree).filter(|moving| moving.copying.contains(&chunk.layer));
-        let Some((moving, tree)) = moving.zip(self.trees.get(&chunk.vtree)) else {
+impl Moves {
+    fn head_of_copy(
+        &self,
+        env: &Env,
+        pgs: &PgTable,
+        CopyRequest { chunk, pg, .. }: &CopyRequest,
+    ) -> Result<Head, (RefusalCode, &'static str)> {
+        let moving = self.incoming.get(&chunk.vtree).filter(|moving| moving.copying.contains(&chunk.layer));
+        let Some((moving, tree)) = moving.zip(pgs.trees().get(&chunk.vtree)) else {
             return Err((RefusalCode::NotReady, "a server of the new pool knows of no such round of the move"));
         };
-        let pool = self.map.pools.get(&moving.to_pool);
+        let pool = env.map.pools.get(&moving.to_pool);
         if pool.map(|pool| PgId { pool: pool.id, index: pg_of(chunk.vtree, chunk.index, pool.pg_count) }) != Some(*pg) {
             return Err((RefusalCode::WrongEpoch, "the placement groups of the new pool have doubled"));
         }

@@ -27,8 +27,9 @@ use pflex_proto::{
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::mpsc;
+use volumes::{Layers, Volumes};
 
-use super::{command::Report, departed::Departed, effects::Fetched, testing, wire, worker::Worker};
+use super::{command::Report, testing, wire};
 use crate::{
     device::{Lie, MemoryDevice, SECTORS},
     payload::Payload,
@@ -37,10 +38,10 @@ use crate::{
         ProposalReason, Refusal, RequestId, Time, WriteKind,
     },
     store::{BlockRange, MemoryMeta, OperationSnapshot},
+    worker::{departed::Departed, reads::Fetched, worker::Worker},
 };
 
 mod volumes;
-use volumes::{Layers, Volumes};
 
 const CHUNKS: u64 = 6;
 const CLIENT: ClientKey = ClientKey { sdc: SdcId(3), volume: VolumeId(4) };
@@ -105,14 +106,14 @@ impl Copy {
         let (_, commands) = mpsc::channel(1);
         let mut worker = Worker::new(config, Arc::default(), commands);
         let (sender, fetched) = mpsc::unbounded_channel();
-        worker.fetched = sender;
+        worker.read_completions = sender;
         // The test has no map and so persists no configuration rows; do not treat the data as a stale replica.
-        worker.departed = Departed::new(worker.own.device, Revision(1), Duration::ZERO, Vec::new());
+        worker.departed = Departed::new(worker.env.own.device, Revision(1), Duration::ZERO, Vec::new()).0;
         Self { worker, device, meta, fetched, _reports: reports }
     }
 
     fn own(&self) -> Member {
-        self.worker.own
+        self.worker.env.own
     }
 }
 
@@ -162,7 +163,7 @@ impl Pair {
         history: BTreeMap<ChunkId, Vec<Write>>,
     ) -> Self {
         // Long after any lease of an earlier incarnation has expired.
-        let now = Time(copies[0].worker.time().0 + u64::try_from(Duration::from_secs(60).as_nanos()).unwrap());
+        let now = Time(copies[0].worker.env.time().0 + u64::try_from(Duration::from_secs(60).as_nanos()).unwrap());
         let (wires, trees, flushes) = Default::default();
         let given = [false; 2];
         Self {
@@ -204,10 +205,10 @@ impl Pair {
                 let (writeback, forced, to_activate) = (self.writeback, false, false);
                 let config = CoreConfig { pg: of, epoch, primary, in_sync, volatility, writeback, forced, to_activate };
                 let worker = &mut self.copies[copy].worker;
-                worker.slot(of);
-                worker.events.push_back((of, Event::PeerConnected(peer)));
-                worker.events.extend(self.volumes.as_ref().map(|volumes| (of, volumes.told())));
-                worker.events.push_back((of, Event::Config { config, joiners: Vec::new() }));
+                worker.pgs.get_or_create(&worker.links, of);
+                worker.pgs.push(of, Event::PeerConnected(peer));
+                worker.pgs.extend(self.volumes.as_ref().map(|volumes| (of, volumes.told())));
+                worker.pgs.push(of, Event::Config { config, joiners: Vec::new() });
             }
         }
     }
@@ -218,8 +219,7 @@ impl Pair {
         let mut given = self.given;
         for turn in 0.. {
             if turn > 1000 {
-                let status =
-                    |copy: &Copy| copy.worker.slots.values().map(|slot| slot.core.status()).collect::<Vec<_>>();
+                let status = |copy: &Copy| copy.worker.pgs.slots().map(|slot| slot.core.status()).collect::<Vec<_>>();
                 panic!("epoch {}: the groups are not opened: {:?}", self.epoch, self.copies.each_ref().map(status));
             }
             self.everything().await;
@@ -229,12 +229,12 @@ impl Pair {
                 self.configure();
                 continue;
             }
-            let served = |of: PgId| self.copies[self.leader(of)].worker.slots[&of].core.is_serving();
+            let served = |of: PgId| self.copies[self.leader(of)].worker.pgs[&of].core.is_serving();
             if served(pg(0)) && served(pg(1)) {
                 return;
             }
             for copy in &mut self.copies {
-                copy.worker.tell_all(|| Event::Tick { jitter: 0 });
+                copy.worker.pgs.broadcast(|| Event::Tick { jitter: 0 });
             }
         }
     }
@@ -244,18 +244,15 @@ impl Pair {
         let mut some = false;
         let copy = &mut self.copies[at];
         while let Ok(fetched) = copy.fetched.try_recv() {
-            copy.worker.on_fetched(fetched);
+            copy.worker.disk_reader().on_completion(fetched);
         }
         if let Poll::Ready(durable) = copy.worker.store.poll_durable(&mut Context::from_waker(Waker::noop())) {
             copy.worker.on_durable(durable);
             some = true;
         }
+        some |= !copy.worker.pgs.events().is_empty();
         let mut effects = Vec::new();
-        while let Some((of, event)) = self.copies[at].worker.events.pop_front() {
-            some = true;
-            let Worker { slots, leases, .. } = &mut self.copies[at].worker;
-            let Some(slot) = slots.get_mut(&of) else { continue };
-            slot.core.handle(self.now, leases, event, &mut effects);
+        while let Some((of, _)) = self.copies[at].worker.pgs.handle_next(|| self.now, &mut effects) {
             for effect in effects.drain(..) {
                 match effect {
                     Effect::Send(message) => self.send(message),
@@ -272,7 +269,7 @@ impl Pair {
                         {
                             self.ordered(write.chunk, RequestId(write.operation.0));
                         }
-                        self.copies[at].worker.carry_out(of, other);
+                        self.copies[at].worker.execute(of, other);
                     }
                 }
             }
@@ -300,7 +297,7 @@ impl Pair {
 
     fn deliver(&mut self, to: usize) -> bool {
         let Some(message) = self.wires[to].pop_front() else { return false };
-        self.copies[to].worker.events.push_back((message.pg, Event::Message(message)));
+        self.copies[to].worker.pgs.push(message.pg, Event::Message(message));
         self.pump(to);
         true
     }
@@ -329,7 +326,7 @@ impl Pair {
         self.flushes.insert(request, covered);
         let flush = ClientFlush { request, epoch: self.epoch, volatility: self.memory() };
         let leader = self.leader(of);
-        self.copies[leader].worker.events.push_back((of, Event::Flush(flush)));
+        self.copies[leader].worker.pgs.push(of, Event::Flush(flush));
         self.pump(leader);
     }
 
@@ -344,7 +341,7 @@ impl Pair {
                 moved |= self.deliver(at);
                 moved |= self.copies[at].device.step(&mut self.random) | self.copies[at].meta.step();
             }
-            if !moved && self.copies.iter().all(|copy| copy.worker.events.is_empty() && copy.fetched.is_empty()) {
+            if !moved && self.copies.iter().all(|copy| copy.worker.pgs.events().is_empty() && copy.fetched.is_empty()) {
                 return;
             }
         }
@@ -382,7 +379,7 @@ impl Pair {
         };
         let write_of = Write { request, layer, blocks, tag, fua, ordered: false, answered: false, promised: false };
         self.history.get_mut(&id).expect("a chunk of the test").push(write_of);
-        worker.events.push_back((of, Event::Write(write)));
+        worker.pgs.push(of, Event::Write(write));
         self.pump(leader);
     }
 

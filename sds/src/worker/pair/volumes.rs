@@ -115,7 +115,7 @@ impl Pair {
             let of = pg(place.index.0);
             let late = writes.iter().filter(|write| !write.ordered && is_closed(write.layer));
             let leader = self.leader(of);
-            self.copies[leader].worker.events.extend(late.map(|write| (of, Event::Cancel { request: write.request })));
+            self.copies[leader].worker.pgs.extend(late.map(|write| (of, Event::Cancel { request: write.request })));
         }
     }
 
@@ -123,7 +123,7 @@ impl Pair {
     fn tell_trees(&mut self) {
         for copy in &mut self.copies {
             let told = self.volumes.as_ref().map(Volumes::told);
-            copy.worker.events.extend(told.into_iter().flat_map(|told| [pg(0), pg(1)].map(|of| (of, told.clone()))));
+            copy.worker.pgs.extend(told.into_iter().flat_map(|told| [pg(0), pg(1)].map(|of| (of, told.clone()))));
         }
         (0..2).for_each(|at| _ = self.pump(at));
     }
@@ -164,9 +164,9 @@ impl Pair {
     /// Merges the layers that count as one in some chunk stacks of replica `at`.
     pub(super) fn merge(&mut self, at: usize) {
         let Some(volumes) = &self.volumes else { return };
-        let Worker { store, slots, .. } = &mut self.copies[at].worker;
+        let Worker { store, pgs, .. } = &mut self.copies[at].worker;
         let before = store.stats().pending_changes;
-        let stays = |of: PgId, place| slots.get(&of).is_some_and(|slot| !slot.core.may_merge(place));
+        let stays = |of: PgId, place| pgs.get(&of).is_some_and(|slot| !slot.core.may_merge(place));
         store.merge_some(|_| Some(&volumes.tree), stays, None, CHUNKS as usize).expect("the disk is sound");
         self.merged += store.stats().pending_changes - before;
     }

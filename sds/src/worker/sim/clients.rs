@@ -196,7 +196,7 @@ impl World {
             if operation.issued != self.step && !self.random.random_ratio(1, odds) {
                 continue;
             }
-            let map = &self.nodes.all[self.random.random_range(0..NODES)].worker.map;
+            let map = &self.nodes.all[self.random.random_range(0..NODES)].worker.env.map;
             let Some(volume) = map.volumes.get(&operation.volume) else { continue };
             let (index, offset) = locate(ByteOffset(offset_of(operation.cell)));
             let config = &map.pgs[&map.pg_of(volume, index).unwrap()];
@@ -269,7 +269,7 @@ impl World {
 
     /// Returns whether all merging is finished and each volume's usage accounting matches the model.
     pub(super) fn is_merged_and_counted(&self) -> bool {
-        let counts: Vec<_> = self.nodes.all.iter().map(|node| node.worker.counters.census.borrow()).collect();
+        let counts: Vec<_> = self.nodes.all.iter().map(|node| node.worker.env.counters.census.borrow()).collect();
         let is_right = |id: &VolumeId| {
             let written = self.clients.content(*id).iter().filter(|value| **value != 0).count();
             counts.iter().filter_map(|count| count.volumes.get(&id.0)).sum::<u64>() == written as u64
@@ -311,7 +311,7 @@ fn value_of(block: &[u8]) -> u64 {
     block.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Does what `Worker::on_client_frame` does, without a session. Returns `None` if the request is refused.
+/// Does what `ClientIo::on_frame` does, without a session. Returns `None` if the request is refused.
 fn admit(
     worker: &mut Worker,
     io: IoHeader,
@@ -319,12 +319,12 @@ fn admit(
     operation: &Operation,
 ) -> Option<()> {
     let token = Token { sdc: SDC, volume: io.volume, expires: LogTime(u64::MAX), ..test_authority().token().clone() };
-    let (cluster, process, now) = (token.cluster, token.process, worker.surroundings());
+    let (cluster, process, now) = (token.cluster, token.process, worker.env.surroundings());
     let authority = Authority::new(token, cluster, SDC, process, io.volume, now).ok()?;
     let (intent, asks) = if operation.writes { (Intent::Write, Asks::Write) } else { (Intent::Read, Asks::Read) };
     authority.allows(&io, intent, now).ok()?;
     let extent = Extent { offset: io.offset, length: io.length };
-    let request = worker.pending.add(Pending {
+    let request = worker.requests.add(Pending {
         connection: CLIENT,
         frame_request: id.0,
         sdc: SDC,
@@ -355,7 +355,8 @@ fn admit(
         fua: false,
         trace: None,
     });
-    worker.submit(request, Admitted { io, write });
+    let (_, requests, mut cx) = worker.client_io();
+    requests.submit(&mut cx, request, Admitted { io, write });
     worker.settle();
     Some(())
 }

@@ -304,8 +304,9 @@ impl World {
             }
             return Ok(());
         }
-        let prepared: BTreeSet<usize> =
-            (0..NODES).filter(|node| self.nodes.all[*node].worker.counters.in_force.borrow().0 >= cut.since).collect();
+        let prepared: BTreeSet<usize> = (0..NODES)
+            .filter(|node| self.nodes.all[*node].worker.env.counters.in_force.borrow().0 >= cut.since)
+            .collect();
         let all_said = |step| cut.leads.iter().all(|node| cut.answers.contains(&(step, *node)));
         cut.step = match cut.step {
             CutStep::Prepare if prepared.len() + usize::from(self.bug == Some(Bug::NoPrepare)) >= NODES => {
@@ -378,7 +379,7 @@ impl World {
         let leader = &mut self.leader;
         let Some((tree, moving)) = &mut leader.moving else { return };
         let present = (moving.to_tree.0, moving.round, leader.groups.len() as u32);
-        let reports = self.nodes.all.iter().flat_map(|node| node.worker.counters.layers.borrow().moves.clone());
+        let reports = self.nodes.all.iter().flat_map(|node| node.worker.env.counters.layers.borrow().moves.clone());
         let reports = reports.filter(|report| (report.to_tree_id, report.round, report.pg_count) == present);
         let done: BTreeSet<u32> = reports.flat_map(|report| report.done_pgs).collect();
         let is_copied =

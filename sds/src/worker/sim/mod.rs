@@ -23,26 +23,13 @@ use self::{
     leader::Leader,
     nodes::{NODES, Nodes},
 };
-use crate::{
-    admission::ConnectionId,
-    payload::Payload,
-    replication::{Message, Time},
-};
+use crate::admission::ConnectionId;
 
 const STEPS: u64 = 4_000;
 /// Fault-free steps within which all work must finish.
 const CALM_STEPS: u64 = 20_000;
 /// Seeds are not exactly reproducible, so a test that needs some event tries seeds until it occurs, up to this many.
 const MAX_SEEDS: u64 = 1_000;
-
-/// Replaces a worker's clock and its links to other replicas.
-#[derive(Default)]
-pub(super) struct Tap {
-    pub(super) now: Time,
-    pub(super) messages: Vec<Message<Payload>>,
-    /// See [`Bug::NoCallBack`].
-    pub(super) calls_nothing_back: bool,
-}
 
 /// A frame that a worker would have sent.
 #[derive(Clone, Debug)]
@@ -135,7 +122,9 @@ impl World {
     /// S20: a request that is never answered would keep its device from confirming any map after a revocation.
     fn is_drained_and_confirmed(&self) -> bool {
         let mut workers = self.nodes.all.iter().map(|node| &node.worker);
-        workers.all(|worker| worker.pending.ids().len() == 0 && worker.counters.confirmed() == self.leader.map.revision)
+        workers.all(|worker| {
+            worker.requests.pending().ids().len() == 0 && worker.env.counters.confirmed() == self.leader.map.revision
+        })
     }
 
     fn disturb(&mut self) {

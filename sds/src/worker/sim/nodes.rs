@@ -18,14 +18,17 @@ use pflex_proto::{
 use rand::RngExt;
 use tokio::sync::mpsc;
 
-use super::{Bug, Checked, SentFrame, Tap, World, clients::CLIENT};
+use super::{Bug, Checked, SentFrame, World, clients::CLIENT};
 use crate::{
     admission::ConnectionId,
     device::MemoryDevice,
     payload::Payload,
     replication::{Event, Message, RequestId, Time},
     store::{MemoryMeta, MetaError},
-    worker::{Report, effects::Fetched, memory::Memory, testing, worker::Worker},
+    worker::{
+        Report, known_trees::KnownTrees, memory::Memory, moves::target::on_copy, reads::Fetched, testing,
+        worker::Worker,
+    },
 };
 
 pub(super) const NODES: usize = 3;
@@ -55,20 +58,22 @@ impl Node {
     fn open(index: usize, (device, meta): (Arc<MemoryDevice>, Arc<MemoryMeta>), now: Time, bug: Option<Bug>) -> Self {
         let (mut config, reports) = testing::config_of(index as u8 + 1, device.clone(), &meta);
         config.opened_at = MonotonicTime::from_start(Duration::from_nanos(now.0));
-        let (memory, remembered) = Memory::new(config.opened.configs.clone());
+        let (memory, remembered) =
+            Memory::new(config.opened.configs.clone(), KnownTrees::new(config.opened.trees.clone()));
         let (sender, fetched) = mpsc::unbounded_channel();
         let mut worker = Worker::new(config, Arc::default(), mpsc::channel(1).1);
-        (worker.memory, worker.fetched) = (memory, sender);
-        worker.tap = Some(Tap { now, messages: Vec::new(), calls_nothing_back: bug == Some(Bug::NoCallBack) });
+        (worker.memory, worker.read_completions) = (memory, sender);
+        worker.env.simulated_time = Some(now);
+        worker.requests.skips_recall = bug == Some(Bug::NoCallBack);
         worker.connections.tap = Some(Vec::new());
-        worker.links.targets = (0..NODES).map(|to| (DeviceId(to as u32 + 1), ConnectionId(to as u64))).collect();
+        worker.links.simulate((0..NODES).map(|to| (DeviceId(to as u32 + 1), ConnectionId(to as u64))).collect());
         let (messages, orders, frames) = Default::default();
         Self { worker, device, meta, fetched, remembered, reports, messages, orders, orders_from: 0, frames }
     }
 
     fn take_completions(&mut self) {
         while let Ok(fetched) = self.fetched.try_recv() {
-            self.worker.on_fetched(fetched);
+            self.worker.disk_reader().on_completion(fetched);
         }
         if let Poll::Ready(durable) = self.worker.store.poll_durable(&mut Context::from_waker(Waker::noop())) {
             self.worker.on_durable(durable);
@@ -86,29 +91,31 @@ impl Nodes {
 
     pub(super) fn pass(&mut self, time: Duration) {
         self.now = self.now.plus(time);
-        self.all.iter_mut().flat_map(|node| &mut node.worker.tap).for_each(|tap| tap.now = self.now);
+        self.all.iter_mut().for_each(|node| node.worker.env.simulated_time = Some(self.now));
     }
 
     pub(super) fn member(&self, index: usize) -> Member {
-        self.all[index].worker.own
+        self.all[index].worker.env.own
     }
 
     /// Does a node's periodic work: lease renewal, updates from the MDM leader, and the worker's tick.
     fn tick(&mut self, index: usize) {
-        let revision = |node: &Node| (node.worker.own.device.0, node.worker.counters.layers.borrow().trees_revision);
+        let revision =
+            |node: &Node| (node.worker.env.own.device.0, node.worker.env.counters.layers.borrow().trees_revision);
         let reported: HashMap<u32, u64> = self.all.iter().map(revision).collect();
         for other in (0..NODES).filter(|other| *other != index) {
             let [here, there] = self.all.get_disjoint_mut([index, other]).unwrap().map(|node| &mut node.worker);
-            let request = here.leases.request(self.now, there.own);
-            let epochs = there.slots.iter().filter_map(|(pg, slot)| Some((*pg, slot.core.epoch()?)));
-            if let Some(grant) = there.leases.grant(self.now, &request, epochs.collect()) {
-                here.leases.granted(self.now, grant);
+            let request = here.pgs.leases_mut().request(self.now, there.env.own);
+            let epochs = there.pgs.iter().filter_map(|(pg, slot)| Some((*pg, slot.core.epoch()?)));
+            let epochs = epochs.collect();
+            if let Some(grant) = there.pgs.leases_mut().grant(self.now, &request, epochs) {
+                here.pgs.leases_mut().granted(self.now, grant);
             }
         }
         let worker = &mut self.all[index].worker;
-        worker.log_time.observe(1, LogTime(1), MonotonicTime::now());
+        worker.env.log_time.observe(1, LogTime(1), MonotonicTime::now());
         worker.merging.hear(Arc::new(reported));
-        for tree in worker.store.vtrees().into_iter().filter(|tree| worker.map.is_tree_deleted(*tree)) {
+        for tree in worker.store.vtrees().into_iter().filter(|tree| worker.env.map.is_tree_deleted(*tree)) {
             worker.orphans.doom(tree);
         }
         worker.on_tick();
@@ -124,29 +131,29 @@ impl World {
         let peers: Vec<Member> =
             (0..NODES).filter(|other| *other != index).map(|other| self.nodes.member(other)).collect();
         let (node, random) = (&mut self.nodes.all[index], &mut self.random);
-        let lacks_groups = node.worker.slots.len() < self.leader.groups.len();
+        let lacks_groups = node.worker.pgs.ids().len() < self.leader.groups.len();
         let groups = lacks_groups.then(|| self.leader.map.pgs.keys()).into_iter().flatten();
-        for pg in groups.filter(|pg| !node.worker.slots.contains_key(pg)).collect::<Vec<_>>() {
-            node.worker.slot(*pg);
-            node.worker.events.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
+        for pg in groups.filter(|pg| !node.worker.pgs.contains(pg)).collect::<Vec<_>>() {
+            node.worker.pgs.get_or_create(&node.worker.links, *pg);
+            node.worker.pgs.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
         }
         node.worker.settle();
-        if node.worker.map.revision < self.leader.map.revision && random.random_ratio(1, 3) {
+        if node.worker.env.map.revision < self.leader.map.revision && random.random_ratio(1, 3) {
             node.worker.on_map(Arc::clone(&self.leader.map));
             node.worker.settle();
         }
         while random.random()
             && let Ok(remembered) = node.remembered.try_recv()
         {
-            node.worker.on_remembered(remembered);
+            node.worker.on_configs_persisted(remembered);
         }
         for order in
             node.orders.extract_if(.., |_| self.step >= node.orders_from && random.random()).collect::<Vec<_>>()
         {
-            node.worker.on_cut_order(&order, self.leader.inbox.0.clone());
+            node.worker.on_barrier_order(&order, self.leader.inbox.0.clone());
             if self.bug == Some(Bug::NoGate) {
                 let open = CutOrder { step: CutStep::Open.into(), ..order.clone() };
-                node.worker.on_cut_order(&open, self.leader.inbox.0.clone());
+                node.worker.on_barrier_order(&open, self.leader.inbox.0.clone());
             }
             node.orders.extend(Some(order).filter(|_| random.random_ratio(1, 4)));
         }
@@ -160,14 +167,14 @@ impl World {
             && random.random_ratio(9, 10)
             && let Some(message) = node.messages.pop_front()
         {
-            node.worker.events.push_back((message.pg, Event::Message(message)));
+            node.worker.pgs.push(message.pg, Event::Message(message));
             node.worker.decide();
         }
         while random.random_ratio(2, 3) {
             node.take_completions();
         }
         node.worker.settle();
-        node.worker.sort_if_ready().await;
+        node.worker.advance_split().await;
         tokio::task::yield_now().await;
         // Any proposal by a primary makes the other replica primary.
         while let Ok(report) = self.nodes.all[index].reports.try_recv() {
@@ -182,10 +189,10 @@ impl World {
     pub(super) fn route_frames(&mut self) -> Checked {
         for from in 0..NODES {
             let worker = &mut self.nodes.all[from].worker;
-            let messages = std::mem::take(&mut worker.tap.as_mut().unwrap().messages);
+            let messages = std::mem::take(worker.links.tap.as_mut().unwrap());
             let frames = std::mem::take(worker.connections.tap.as_mut().unwrap());
             for message in messages {
-                if let Some(to) = self.nodes.all.iter_mut().find(|node| node.worker.own == message.to) {
+                if let Some(to) = self.nodes.all.iter_mut().find(|node| node.worker.env.own == message.to) {
                     to.messages.push_back(message);
                 }
             }
@@ -208,12 +215,12 @@ impl World {
         let disk = (old.device.crash(&mut self.random), old.meta.crash(0));
         let mut new = Node::open(index, disk, self.nodes.now, self.bug);
         // Skip the previous incarnation's request ids, so that late replies match no request.
-        let last = old.worker.pending.next_id();
-        while new.worker.pending.next_id() < last {}
+        let last = old.worker.requests.next_id();
+        while new.worker.requests.next_id() < last {}
         for other in &mut self.nodes.all {
-            other.messages.retain(|message| message.from != old.worker.own);
-            other.worker.tell_all(|| Event::PeerDisconnected(old.worker.own));
-            other.worker.tell_all(|| Event::PeerConnected(new.worker.own));
+            other.messages.retain(|message| message.from != old.worker.env.own);
+            other.worker.pgs.broadcast(|| Event::PeerDisconnected(old.worker.env.own));
+            other.worker.pgs.broadcast(|| Event::PeerConnected(new.worker.env.own));
             other.worker.decide();
         }
         self.nodes.all.insert(index, new);
@@ -228,10 +235,11 @@ fn deliver(worker: &mut Worker, frame: &SentFrame, bug: Option<Bug>) {
     if frame.kind == FrameKind::Copy {
         let mut copy = CopyRequest::from_bytes(&frame.body).unwrap();
         copy.executed = copy.executed.filter(|_| bug != Some(Bug::OperationsStay));
-        worker.on_copy(frame.connection, frame.request_id, &copy, &frame.payload);
+        let (_, requests, mut cx) = worker.client_io();
+        on_copy(requests, &mut cx, frame.connection, frame.request_id, &copy, &frame.payload);
     } else {
         let outcome = if frame.kind == FrameKind::WriteReply { Ok(()) } else { Err("refused".to_owned()) };
-        worker.on_copied(RequestId(frame.request_id), outcome);
+        worker.moves.on_copied(&worker.env, RequestId(frame.request_id), outcome);
     }
     worker.decide();
 }

@@ -1,0 +1,239 @@
+//! Submits the changes that the replication cores order to the store, and tracks their tickets.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use pflex_proto::{
+    geometry::BLOCK_SIZE,
+    ids::{ChunkId, LayerId, PgId, Sequence, Version},
+    tree::View,
+};
+
+use super::{
+    convert::{client, operation, run_of, run_of_blocks},
+    departed::Departed,
+    env::Env,
+    layers::{changes_of, holder},
+    merging::Merging,
+    pg_table::PgTable,
+    scrub::Scrub,
+    spans::JournalSpans,
+};
+use crate::{
+    payload::Payload,
+    replication::{self, ChunkImage, EffectTicket, Event, Extent, Living, WriteKind},
+    store::{self, Lane, Store},
+};
+
+/// The reason why the store did not accept a change.
+struct Failed {
+    no_space: bool,
+    error: Box<dyn std::error::Error>,
+}
+
+impl From<&'static str> for Failed {
+    fn from(why: &'static str) -> Self {
+        Self { no_space: false, error: why.into() }
+    }
+}
+
+/// Executes the effects that change stored data. Borrowed for one effect.
+pub(super) struct StoreWriter<'a> {
+    pub(super) env: &'a Env,
+    pub(super) merging: &'a Merging,
+    pub(super) departed: &'a Departed,
+    pub(super) store: &'a mut Store,
+    pub(super) pgs: &'a mut PgTable,
+}
+
+impl StoreWriter<'_> {
+    /// Applies an ordered write.
+    pub(super) fn apply(
+        &mut self,
+        pg: PgId,
+        ticket: EffectTicket,
+        write: replication::OrderedWrite<Payload>,
+        view: Option<Arc<View>>,
+        watermark: Sequence,
+    ) {
+        let Some(run) = run_of(write.extent, write.kind) else {
+            return self.record_outcome(pg, ticket, Err("an ordered write that is not whole blocks".into()));
+        };
+        let serving = self.pgs.get(&pg).is_some_and(|slot| slot.core.is_serving());
+        if !serving && write.layer != LayerId(0) && write.room.is_none() && run.data.is_some() {
+            self.merging.merge_before_write(self.store, self.pgs, write.chunk);
+        }
+        let volatility = self.pgs.volatility(pg);
+        let span = JournalSpans::begin(write.trace);
+        let change = store::OrderedWrite {
+            pg,
+            chunk: ChunkId { layer: write.layer, ..write.chunk },
+            version: write.version,
+            run,
+            origin: store::Origin {
+                client: client(write.client),
+                operation: write.operation,
+                low_water: write.low_water,
+            },
+            watermark,
+            volatility,
+            lane: if serving { Lane::Client } else { Lane::Replication },
+        };
+        self.submit(pg, ticket, |store| match view {
+            None => store.apply(change),
+            Some(view) => store.apply_through(change, &view),
+        });
+        if let Some(slot) = self.pgs.get_mut(&pg) {
+            slot.journal.push(ticket, span);
+            if slot.failed {
+                slot.journal.fail(self.env.own.device, pg);
+            }
+        }
+    }
+
+    /// Replaces a chunk's content and operation ids with the primary's.
+    pub(super) fn fix_chunk(
+        &mut self,
+        pg: PgId,
+        ticket: EffectTicket,
+        chunk: ChunkId,
+        image: ChunkImage<Payload>,
+        operations: Vec<replication::OperationEntry>,
+    ) {
+        let operations = operations.into_iter().map(operation).collect();
+        let version = image.version;
+        if image.tree.is_some() {
+            let fix = store::Fix { pg, chunk, version, runs: Vec::new(), operations };
+            return match changes_of(self.store, chunk, image) {
+                Some(changes) => self.submit(pg, ticket, |store| store.fix_place(fix, changes)),
+                None => self.record_outcome(pg, ticket, Err("a fix that is not whole blocks".into())),
+            };
+        }
+        match image.runs.into_iter().map(run_of_blocks).collect() {
+            Some(runs) => {
+                let fix = store::Fix { pg, chunk, version, runs, operations };
+                self.submit(pg, ticket, |store| store.fix_chunk(fix));
+            }
+            None => self.record_outcome(pg, ticket, Err("a fix that is not whole blocks".into())),
+        }
+    }
+
+    /// Writes the blocks of a resync.
+    pub(super) fn write_blocks(&mut self, pg: PgId, ticket: EffectTicket, chunk: ChunkId, image: ChunkImage<Payload>) {
+        if image.tree.is_some() {
+            return match changes_of(self.store, chunk, image) {
+                Some(changes) => self.submit(pg, ticket, |store| store.write_layers(pg, chunk, changes)),
+                None => self.record_outcome(pg, ticket, Err("resync blocks that are not whole".into())),
+            };
+        }
+        match image.runs.into_iter().map(run_of_blocks).collect() {
+            Some(runs) => self.submit(pg, ticket, |store| store.write_blocks(pg, chunk, runs)),
+            None => self.record_outcome(pg, ticket, Err("resync blocks that are not whole".into())),
+        }
+    }
+
+    /// Replaces the PG's operation ids with the primary's.
+    pub(super) fn replace_operations(
+        &mut self,
+        pg: PgId,
+        ticket: EffectTicket,
+        operations: replication::OperationSnapshot,
+        watermark: Sequence,
+        last: Sequence,
+    ) {
+        let snapshot = store::OperationSnapshot {
+            entries: operations.entries.into_iter().map(operation).collect(),
+            low_waters: operations.low_waters.into_iter().map(|(key, low)| (client(key), low)).collect(),
+        };
+        let volatility = self.pgs.volatility(pg);
+        self.submit(pg, ticket, |store| store.replace_operations(pg, snapshot, watermark, volatility, last));
+    }
+
+    /// Accepts changes of a PG again after the store refused one.
+    pub(super) fn clear_failure(&mut self, pg: PgId, ticket: EffectTicket) {
+        let Some(slot) = self.pgs.get_mut(&pg) else { return };
+        slot.failed = false;
+        slot.last_core = ticket;
+        slot.tickets.push_back((slot.last_asked, ticket));
+        self.pgs.report_durable(pg);
+    }
+
+    /// Rewrites an unreadable block with data from another replica (S13). The chunk's version and the block's stored
+    /// checksum must match the data; otherwise the replica is left unchanged.
+    pub(super) fn repair(
+        &mut self,
+        scrub: &mut Scrub,
+        pg: PgId,
+        ticket: EffectTicket,
+        (chunk, of, version): (ChunkId, Living, Version),
+        extent: Extent,
+        data: Payload,
+    ) {
+        // The core asks for one block at a time.
+        let known = holder(self.store, &of, chunk, extent);
+        let same = known.is_some_and(|(_, checksum)| *data.checksums == [checksum]);
+        let holder = known.map_or(chunk, |(holder, _)| holder);
+        let run = run_of(extent, WriteKind::Data(data)).filter(|run| same && run.is_sound());
+        let last = self.pgs.get(&pg).map(|slot| slot.last_asked).unwrap_or_default();
+        let Some(run) = run else {
+            tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: another copy has other bytes under the same version; not taken");
+            self.env.counters.unreadable_blocks.fetch_add(1, Ordering::Relaxed);
+            self.submit(pg, ticket, |_| Ok(last));
+            return self.pgs.report_durable(pg);
+        };
+        let mut repaired = 0;
+        self.submit(pg, ticket, |store| match store.repair(pg, holder, version, run) {
+            Ok(asked) => {
+                repaired = u64::from(extent.length / BLOCK_SIZE);
+                Ok(asked)
+            }
+            // The chunk's volume is being deleted.
+            Err(store::ApplyError::WrongState { .. }) => Ok(last),
+            Err(error) => Err(error),
+        });
+        self.pgs.report_durable(pg);
+        if repaired > 0 {
+            scrub.can_read(chunk);
+            tracing::warn!(%pg, device = %self.env.own.device, %chunk, ?extent, "blocks that could not be read were put back from another copy");
+            self.env.counters.repaired_blocks.fetch_add(repaired, Ordering::Relaxed);
+        }
+    }
+
+    /// Submits a change to the store, unless the PG's replica has failed or is being deleted.
+    pub(super) fn submit(
+        &mut self,
+        pg: PgId,
+        ticket: EffectTicket,
+        change: impl FnOnce(&mut store::Store) -> Result<store::Ticket, store::ApplyError>,
+    ) {
+        if self.departed.withholds(pg) {
+            return self.record_outcome(pg, ticket, Err("what is left of the copy here is being dropped".into()));
+        }
+        if self.pgs.get(&pg).is_some_and(|slot| !slot.failed) {
+            let outcome = change(self.store);
+            let no_space = matches!(outcome, Err(store::ApplyError::NoSpace { .. }));
+            self.record_outcome(pg, ticket, outcome.map_err(|error| Failed { no_space, error: error.into() }));
+        }
+    }
+
+    fn record_outcome(&mut self, pg: PgId, ticket: EffectTicket, outcome: Result<store::Ticket, Failed>) {
+        let Some(slot) = self.pgs.get_mut(&pg) else { return };
+        slot.last_core = ticket;
+        match outcome {
+            Ok(asked) => {
+                slot.last_asked = asked;
+                slot.tickets.push_back((asked, ticket));
+                // S14: a change that waits for journal space does not count as held in memory. This throttles clients
+                // that write faster than the disk, and bounds held but non-durable data by the journal's size.
+                if slot.core.is_writeback() && !self.store.is_waiting(pg) {
+                    self.pgs.push(pg, Event::Held { through: ticket });
+                }
+            }
+            Err(Failed { no_space, error }) => {
+                tracing::error!(%pg, device = %self.env.own.device, error = error.as_ref(), "a copy cannot apply an ordered change and leaves");
+                slot.failed = true;
+                // Deliver this before any queued event, so that the core serves no read without knowing of the failure.
+                self.pgs.push_front(pg, Event::StoreFailed { ticket, no_space });
+            }
+        }
+    }
+}

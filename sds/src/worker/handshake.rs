@@ -1,0 +1,52 @@
+//! The handshake of an incoming connection from a client or a peer.
+
+use bytes::Bytes;
+use pflex_proto::{
+    data::{HelloReply, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Peer, RefusalCode, common_version},
+    frame::FrameKind,
+    ids::{ProcessId, SdcId},
+};
+
+use super::{
+    command::Accepted,
+    connections::Party,
+    links::{LinkContext, Links},
+};
+
+/// Answers a `Hello` and registers the connection, or refuses it if the cluster, protocol version or peer is wrong.
+pub(super) fn accept(links: &mut Links, cx: &mut LinkContext<'_>, accepted: Accepted) {
+    let Accepted { stream, hello, request_id, leftover } = accepted;
+    let stream = match stream.join() {
+        Ok(stream) => stream,
+        Err(error) => return tracing::warn!(%error, "a connection was lost on its way to the data thread"),
+    };
+    let version = common_version(hello.oldest, hello.newest);
+    let wrong = if hello.cluster != cx.env.cluster {
+        Some((RefusalCode::WrongCluster, format!("this device belongs to cluster {}", cx.env.cluster)))
+    } else if version.is_none() {
+        let known = format!("{OLDEST_PROTOCOL_VERSION} to {PROTOCOL_VERSION}");
+        Some((RefusalCode::WrongVersion, format!("this server speaks versions {known} of the data protocol")))
+    } else if let Peer::Replication(member) | Peer::Lease(member) | Peer::Move(member) = hello.peer {
+        links.check_peer(cx.env, member).err().map(|why| (RefusalCode::NotReady, why))
+    } else {
+        None
+    };
+    let party = match hello.peer {
+        Peer::Sdc { sdc, process } => Party::Sdc { sdc, process },
+        Peer::Replication(member) => Party::Replication(member),
+        Peer::Lease(member) => Party::Lease(member),
+        Peer::Move(_) => Party::MoveSource,
+    };
+    let version = version.unwrap_or(OLDEST_PROTOCOL_VERSION);
+    if let Some((code, why)) = wrong {
+        // Register under a dummy identity, so that nothing on this connection counts as coming from the claimed
+        // peer.
+        let nobody = Party::Sdc { sdc: SdcId(0), process: ProcessId::default() };
+        let id = links.register(cx, (nobody, version), stream, leftover, None);
+        cx.connections.refuse(id, request_id, code, why);
+        return;
+    }
+    let id = links.register(cx, (party, version), stream, leftover, None);
+    let reply = HelloReply { version, incarnation: cx.env.own.incarnation };
+    cx.connections.push(id, FrameKind::HelloReply, request_id, &reply, Bytes::new());
+}

@@ -1,0 +1,260 @@
+//! Reads the store for the replication cores, and turns the results into their events.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use pflex_proto::{
+    codec::Wire as _,
+    data::AllocationReply,
+    geometry::BLOCK_SIZE,
+    ids::{ChunkId, PgId, Version},
+    tree::View,
+};
+use tokio::sync::mpsc;
+
+use super::{
+    convert::{cut, difference, hull},
+    env::Env,
+    heads::Heads,
+    layers::{Search, can_supply, differences, read_layer},
+    pending::Asks,
+    pg_table::PgTable,
+};
+use crate::{
+    payload::Payload,
+    replication::{ChunkImage, Event, Extent, LayerBlock, Living, RequestId, Round, Sums, VerifiedChunk},
+    store::{self, BlockRange, ReadData, ReadError, Store},
+};
+
+/// The channel on which asynchronous reads complete. Unbounded, but has one message per store read in flight, and the
+/// replication cores limit those.
+pub(super) type ReadCompletions = mpsc::UnboundedSender<Fetched>;
+
+/// The completion of an asynchronous disk read.
+#[derive(Debug)]
+pub(super) enum Fetched {
+    /// A store read.
+    Data { pg: PgId, purpose: Purpose, result: Result<ReadData, ReadError> },
+    /// A finished read whose result is ready as an event for the replication core.
+    Found { pg: PgId, found: Event<Payload> },
+    /// One layer of a chunk stack has been searched for unreadable blocks.
+    Searched(Box<Search>),
+    /// A scrub's read of a whole chunk failed, so each block must be read separately.
+    Unsound { pg: PgId, round: Round, chunk: ChunkId },
+}
+
+/// What a store read is for.
+#[derive(Debug)]
+pub(super) enum Purpose {
+    Read { request: RequestId, range: BlockRange, extent: Extent },
+    Merge { request: RequestId, range: BlockRange, extent: Extent, data: Payload },
+    Blocks { round: Round, chunk: ChunkId, of: Living, extent: Extent },
+    Difference { round: Round, chunk: ChunkId, version: Option<Version>, range: BlockRange, theirs: Vec<u32> },
+}
+
+/// A read of a byte range of a chunk, on behalf of a request.
+pub(super) struct RangeRead {
+    pub(super) request: RequestId,
+    pub(super) chunk: ChunkId,
+    pub(super) view: Option<Arc<View>>,
+    pub(super) extent: Extent,
+}
+
+/// Executes the effects that read stored data. Borrowed for one effect or one completion.
+pub(super) struct DiskReader<'a> {
+    pub(super) env: &'a Env,
+    pub(super) completions: &'a ReadCompletions,
+    pub(super) store: &'a mut Store,
+    pub(super) pgs: &'a mut PgTable,
+    /// Caches the views of snapshots.
+    pub(super) heads: &'a mut Heads,
+}
+
+impl DiskReader<'_> {
+    /// Executes a read of the kind `asks`; `None` for the read of a volume move.
+    pub(super) fn read(&mut self, pg: PgId, read: RangeRead, asks: Option<Asks>) {
+        let RangeRead { request, chunk, view, extent } = read;
+        let Some(range) = BlockRange::around(extent.offset, extent.length) else {
+            return self.pgs.push(pg, Event::ReadDone { request, data: None });
+        };
+        let written = match (asks, view) {
+            (Some(Asks::Allocation), None) => self.store.written(chunk, range),
+            (Some(Asks::Allocation), Some(view)) => self.store.written_through(&view, chunk, range),
+            (Some(Asks::Changes(since)), view) => differences(self.store, self.heads, chunk, view.as_deref(), since),
+            (Some(Asks::Read | Asks::Write | Asks::Flush) | None, view) => {
+                let read = self.read_through(view.as_deref(), chunk, range);
+                return self.fetch(pg, read, Purpose::Read { request, range, extent });
+            }
+        };
+        let data = Some(Payload::verified(Bytes::from(AllocationReply { written }.to_bytes()), []));
+        self.pgs.push(pg, Event::ReadDone { request, data });
+    }
+
+    /// Reads the blocks around an unaligned write, to merge `data` into them (S15).
+    pub(super) fn read_for_merge(&mut self, pg: PgId, read: RangeRead, data: Payload) {
+        let RangeRead { request, chunk, view, extent } = read;
+        match BlockRange::around(extent.offset, extent.length) {
+            Some(range) => {
+                let read = self.read_through(view.as_deref(), chunk, range);
+                self.fetch(pg, read, Purpose::Merge { request, range, extent, data });
+            }
+            None => self.pgs.push(pg, Event::Merged { request, merged: None }),
+        }
+    }
+
+    /// Reads the blocks whose checksums differ from those of another replica.
+    pub(super) fn read_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId, theirs: Vec<u32>) {
+        let version = self.store.chunk(chunk).and_then(|entry| entry.version);
+        let own = self.store.checksums(chunk).map(|sums| sums.blocks).unwrap_or_default();
+        match hull(&own, &theirs) {
+            Some(range) => {
+                let read = self.store.read(chunk, range);
+                self.fetch(pg, read, Purpose::Difference { round, chunk, version, range, theirs });
+            }
+            None => {
+                let image = Some(ChunkImage { version, tree: None, runs: Vec::new(), more: false });
+                self.pgs.push(pg, Event::DifferenceRead { round, chunk, image });
+            }
+        }
+    }
+
+    /// Reads blocks for the repair of another replica.
+    pub(super) fn read_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId, of: Living, extent: Extent) {
+        let has = can_supply(self.store, self.pgs.trees(), &of, chunk, extent);
+        match BlockRange::from_bytes(extent.offset, extent.length).filter(|_| has) {
+            Some(range) => {
+                let read = read_layer(self.store, &of, chunk, range);
+                self.fetch(pg, read, Purpose::Blocks { round, chunk, of, extent });
+            }
+            None => {
+                let none = Event::BlocksRead { round, chunk, of, extent, version: None, data: None };
+                self.pgs.push(pg, none);
+            }
+        }
+    }
+
+    fn read_through(&mut self, view: Option<&View>, chunk: ChunkId, range: BlockRange) -> store::Read {
+        match view {
+            None => self.store.read(chunk, range),
+            Some(view) => self.store.read_through(view, chunk, range),
+        }
+    }
+
+    /// Completes a store read: immediately if the data is in memory or the page cache, otherwise when the disk answers.
+    fn fetch(&mut self, pg: PgId, mut read: store::Read, purpose: Purpose) {
+        match (&mut read).now_or_never() {
+            Some(result) => self.on_completion(Fetched::Data { pg, purpose, result }),
+            None => {
+                let fetched = self.completions.clone();
+                tokio::task::spawn_local(async move {
+                    // The receiver is gone if the event loop has ended.
+                    drop(fetched.send(Fetched::Data { pg, purpose, result: read.await }));
+                });
+            }
+        }
+    }
+
+    /// Finds the unreadable blocks of an extent by reading each separately, because a multi-block read fails as a
+    /// whole.
+    pub(super) fn find_unreadable(&mut self, pg: PgId, round: Round, chunk: ChunkId, extent: Extent) {
+        let version = self.store.chunk(chunk).and_then(|entry| entry.version);
+        let blocks = BlockRange::from_bytes(extent.offset, extent.length).map(BlockRange::blocks).unwrap_or_default();
+        let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
+        let reads: Vec<_> = blocks.filter_map(one).collect();
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let mut blocks = Vec::new();
+            for (block, read) in reads {
+                if read.await.is_err() {
+                    blocks.push(block);
+                }
+            }
+            let blocks = blocks.into_iter().map(LayerBlock::of_base).collect();
+            let found = Event::UnreadableFound { round, chunk, version, blocks };
+            // The receiver is gone if the event loop has ended.
+            drop(fetched.send(Fetched::Found { pg, found }));
+        });
+    }
+
+    /// Reads a whole chunk for a scrub, run by this device or by another replica. Version, checksums and data are from
+    /// the same instant, regardless of concurrent writes.
+    pub(super) fn verify(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
+        let (version, sums) = self.version_and_checksums(chunk);
+        let read = self.store.read(chunk, BlockRange::WHOLE);
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let fetched_now = match read.await {
+                Ok(_) => {
+                    let verified = VerifiedChunk { version, sums, bad: Vec::new() };
+                    Fetched::Found { pg, found: Event::Verified { round, chunk, verified } }
+                }
+                Err(_) => Fetched::Unsound { pg, round, chunk },
+            };
+            // The receiver is gone if the event loop has ended.
+            drop(fetched.send(fetched_now));
+        });
+    }
+
+    /// Reads each block of a chunk separately to find the unreadable ones.
+    fn verify_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
+        let (version, sums) = self.version_and_checksums(chunk);
+        let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
+        let reads: Vec<_> = BlockRange::WHOLE.blocks().filter_map(one).collect();
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let mut bad = Vec::new();
+            for (block, read) in reads {
+                if read.await.is_err() {
+                    bad.push(LayerBlock::of_base(block));
+                }
+            }
+            let verified = VerifiedChunk { version, sums, bad };
+            let found = Event::Verified { round, chunk, verified };
+            // The receiver is gone if the event loop has ended.
+            drop(fetched.send(Fetched::Found { pg, found }));
+        });
+    }
+
+    fn version_and_checksums(&self, chunk: ChunkId) -> (Option<pflex_proto::ids::Version>, Sums) {
+        let stored = self.store.checksums(chunk);
+        stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks)))
+    }
+
+    pub(super) fn on_completion(&mut self, fetched: Fetched) {
+        let (pg, purpose, result) = match fetched {
+            Fetched::Data { pg, purpose, result } => (pg, purpose, result),
+            Fetched::Found { pg, found } => return self.pgs.push(pg, found),
+            Fetched::Searched(search) => return self.search_next(search),
+            Fetched::Unsound { pg, round, chunk } => return self.verify_blocks(pg, round, chunk),
+        };
+        let data = result
+            .inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "a read failed"))
+            .ok();
+        let event = match purpose {
+            Purpose::Read { request, range, extent } => {
+                Event::ReadDone { request, data: data.map(|read| cut(&read, range, extent)) }
+            }
+            Purpose::Merge { request, range, extent, data: new } => {
+                let at = extent.offset - u32::from(range.first()) * BLOCK_SIZE;
+                let merged = data.and_then(|read| store::patch_blocks(&read.data, at as usize, &new.data));
+                let offset = u32::from(range.first()) * BLOCK_SIZE;
+                let whole = Extent { offset, length: u32::from(range.count()) * BLOCK_SIZE };
+                Event::Merged { request, merged: merged.map(|(bytes, sums)| (whole, Payload::verified(bytes, sums))) }
+            }
+            Purpose::Blocks { round, chunk, of, extent } => {
+                let version = data.as_ref().and_then(|read| read.version);
+                let data = data.map(|read| Payload::verified(read.data, read.checksums));
+                Event::BlocksRead { round, chunk, of, extent, version, data }
+            }
+            Purpose::Difference { round, chunk, version, range, theirs } => {
+                // The chunk may have changed since the read was issued. The core's ordering covers that: a write
+                // forwarded after this read also arrives after it at the other replica.
+                let runs = data.map(|read| difference(&read, range.first(), &theirs));
+                let image = runs.map(|runs| ChunkImage { version, tree: None, runs, more: false });
+                Event::DifferenceRead { round, chunk, image }
+            }
+        };
+        self.pgs.push(pg, event);
+    }
+}
