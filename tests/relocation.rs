@@ -124,7 +124,7 @@ fn a_move_into_a_pool_without_room_is_called_off_and_frees_what_it_took() {
     (0..200).for_each(|chunk| large.write(WRITTEN + chunk * MIB, &data, false).expect("all is well"));
     keep(&mut large, 200);
     let _third = cluster.by_hand("sds3");
-    let is_cancelled = || cluster.expect(0, "event list -o json").contains("the new pool has no room");
+    let is_cancelled = || cluster.expect(0, "event list -o json").contains("the target pool is out of space");
     eventually("the move is cancelled", || is_cancelled().then_some(()));
     assert_eq!(moved("large"), Some(4));
     expect_kept(&mut large, 200);

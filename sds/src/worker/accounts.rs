@@ -43,12 +43,12 @@ impl Accounts {
             let uses = self.uses.drain().map(|(_, used)| used).collect();
             // Accounting must never slow IO: if the report queue is full, the report is dropped with a warning.
             if env.reports.try_send(Report::Uses(uses)).is_err() {
-                tracing::warn!(device = %env.own.device, "token uses were not reported: too many reports wait");
+                tracing::warn!(device = %env.own.device, "token usage report dropped: the report queue is full");
             }
         }
         let bad: Vec<_> = self.bad_tokens.take().into_iter().map(told).collect();
         if !bad.is_empty() && env.reports.try_send(Report::BadTokens(bad)).is_err() {
-            tracing::warn!(device = %env.own.device, "refused tokens were not reported: too many reports wait");
+            tracing::warn!(device = %env.own.device, "report of refused tokens dropped: the report queue is full");
         }
     }
 }

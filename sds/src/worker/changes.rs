@@ -56,7 +56,7 @@ impl StoreWriter<'_> {
         watermark: Sequence,
     ) {
         let Some(run) = run_of(write.extent, write.kind) else {
-            return self.record_outcome(pg, ticket, Err("an ordered write that is not whole blocks".into()));
+            return self.record_outcome(pg, ticket, Err("ordered write is not block-aligned".into()));
         };
         let serving = self.pgs.get(&pg).is_some_and(|slot| slot.core.is_serving());
         if !serving && write.layer != LayerId(0) && write.room.is_none() && run.data.is_some() {
@@ -105,7 +105,7 @@ impl StoreWriter<'_> {
             let fix = store::Fix { pg, chunk, version, runs: Vec::new(), operations };
             return match changes_of(self.store, chunk, image) {
                 Some(changes) => self.submit(pg, ticket, |store| store.fix_place(fix, changes)),
-                None => self.record_outcome(pg, ticket, Err("a fix that is not whole blocks".into())),
+                None => self.record_outcome(pg, ticket, Err("chunk fix is not block-aligned".into())),
             };
         }
         match image.runs.into_iter().map(run_of_blocks).collect() {
@@ -113,7 +113,7 @@ impl StoreWriter<'_> {
                 let fix = store::Fix { pg, chunk, version, runs, operations };
                 self.submit(pg, ticket, |store| store.fix_chunk(fix));
             }
-            None => self.record_outcome(pg, ticket, Err("a fix that is not whole blocks".into())),
+            None => self.record_outcome(pg, ticket, Err("chunk fix is not block-aligned".into())),
         }
     }
 
@@ -122,12 +122,12 @@ impl StoreWriter<'_> {
         if image.tree.is_some() {
             return match changes_of(self.store, chunk, image) {
                 Some(changes) => self.submit(pg, ticket, |store| store.write_layers(pg, chunk, changes)),
-                None => self.record_outcome(pg, ticket, Err("resync blocks that are not whole".into())),
+                None => self.record_outcome(pg, ticket, Err("resync data is not block-aligned".into())),
             };
         }
         match image.runs.into_iter().map(run_of_blocks).collect() {
             Some(runs) => self.submit(pg, ticket, |store| store.write_blocks(pg, chunk, runs)),
-            None => self.record_outcome(pg, ticket, Err("resync blocks that are not whole".into())),
+            None => self.record_outcome(pg, ticket, Err("resync data is not block-aligned".into())),
         }
     }
 
@@ -175,7 +175,7 @@ impl StoreWriter<'_> {
         let run = run_of(extent, WriteKind::Data(data)).filter(|run| same && run.is_sound());
         let last = self.pgs.get(&pg).map(|slot| slot.last_asked).unwrap_or_default();
         let Some(run) = run else {
-            tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: another copy has other bytes under the same version; not taken");
+            tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: repair rejected: another replica has different data for the same version");
             self.env.counters.unreadable_blocks.fetch_add(1, Ordering::Relaxed);
             self.submit(pg, ticket, |_| Ok(last));
             return self.pgs.report_durable(pg);
@@ -193,7 +193,7 @@ impl StoreWriter<'_> {
         self.pgs.report_durable(pg);
         if repaired > 0 {
             scrub.can_read(chunk);
-            tracing::warn!(%pg, device = %self.env.own.device, %chunk, ?extent, "blocks that could not be read were put back from another copy");
+            tracing::warn!(%pg, device = %self.env.own.device, %chunk, ?extent, "repaired unreadable blocks from another replica");
             self.env.counters.repaired_blocks.fetch_add(repaired, Ordering::Relaxed);
         }
     }
@@ -206,7 +206,7 @@ impl StoreWriter<'_> {
         change: impl FnOnce(&mut store::Store) -> Result<store::Ticket, store::ApplyError>,
     ) {
         if self.departed.withholds(pg) {
-            return self.record_outcome(pg, ticket, Err("what is left of the copy here is being dropped".into()));
+            return self.record_outcome(pg, ticket, Err("the local replica is stale and is being deleted".into()));
         }
         if self.pgs.get(&pg).is_some_and(|slot| !slot.failed) {
             let outcome = change(self.store);
@@ -229,7 +229,7 @@ impl StoreWriter<'_> {
                 }
             }
             Err(Failed { no_space, error }) => {
-                tracing::error!(%pg, device = %self.env.own.device, error = error.as_ref(), "a copy cannot apply an ordered change and leaves");
+                tracing::error!(%pg, device = %self.env.own.device, error = error.as_ref(), "replica cannot apply an ordered change and goes out of sync");
                 slot.failed = true;
                 // Deliver this before any queued event, so that the core serves no read without knowing of the failure.
                 self.pgs.push_front(pg, Event::StoreFailed { ticket, no_space });

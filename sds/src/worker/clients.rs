@@ -1,4 +1,4 @@
-//! Client (SDC) connections: opens sessions, and decodes and admits requests. [`super::requests`] takes over from there.
+//! Client (SDC) connections: opens sessions, decodes and admits requests, and passes them to [`super::requests`].
 
 use std::sync::atomic::Ordering::{Relaxed, Release};
 
@@ -110,7 +110,7 @@ impl ClientIo {
             | FrameKind::Copy
             | FrameKind::Replication
             | FrameKind::Lease => {
-                tracing::warn!(%sdc, kind = ?frame.header.kind, "a client sent a frame that is not a client's; closing");
+                tracing::warn!(%sdc, kind = ?frame.header.kind, "closing a client connection: unexpected frame kind");
                 if cx.connections.close(id).is_some() {
                     self.on_closed(id);
                 }
@@ -223,10 +223,14 @@ impl ClientIo {
         let kind = match write.kind {
             WriteKind::Data => {
                 if frame.payload.len() != io.length as usize {
-                    return Err((RefusalCode::BadRequest, "the payload is not as long as the range".into()).into());
+                    return Err((RefusalCode::BadRequest, "the payload length does not match the range".into()).into());
                 }
                 if !write.checksums.verify(io.offset, &frame.payload) {
-                    return Err((RefusalCode::BadChecksum, "the data was damaged on the way".into()).into());
+                    return Err((
+                        RefusalCode::BadChecksum,
+                        "checksum mismatch: the data was corrupted in transit".into(),
+                    )
+                        .into());
                 }
                 let data = copied_if_small(&frame.payload);
                 let blocks = match write.checksums {
@@ -237,7 +241,7 @@ impl ClientIo {
                 replication::WriteKind::Data(Payload::verified(data, blocks))
             }
             WriteKind::Trim if !whole_blocks => {
-                return Err((RefusalCode::BadRange, "a trim is of whole 4 KiB blocks".into()).into());
+                return Err((RefusalCode::BadRange, "a trim must cover whole 4 KiB blocks".into()).into());
             }
             WriteKind::Trim | WriteKind::Zero if whole_blocks => replication::WriteKind::Zeroes,
             // Written as ordinary data, so that the space is allocated for later writes.
@@ -334,10 +338,10 @@ fn check_comparable(env: &Env, heads: &Heads, io: &IoHeader, since: VolumeId) ->
     let fits =
         |map: &ClusterMap| map.volumes.get(&since).map(|base| base.layers.frozen && base.vtree == io.chunk.vtree);
     if fits(&env.map) == Some(false) || env.map.is_deleted(since) {
-        return Err((RefusalCode::BadRequest, format!("volume {since} is no snapshot of the same tree")).into());
+        return Err((RefusalCode::BadRequest, format!("volume {since} is not a snapshot in the same tree")).into());
     }
     if fits(heads.map()) != Some(true) {
-        return Err((RefusalCode::NotReady, format!("this server has not heard of snapshot {since} yet")).into());
+        return Err((RefusalCode::NotReady, format!("snapshot {since} is not in this server's cluster map yet")).into());
     }
     Ok(())
 }

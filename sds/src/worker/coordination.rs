@@ -49,7 +49,7 @@ impl Worker {
             Due::OldMap if was_ahead => {}
             Due::OldMap => {
                 let why = self.env.counters.trouble();
-                tracing::error!(device = %self.env.own.device, why, "the map is not followed");
+                tracing::error!(device = %self.env.own.device, why, "ignoring the PG configurations of the cluster map");
             }
         }
     }

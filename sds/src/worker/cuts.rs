@@ -55,7 +55,7 @@ impl Barriers {
         self.closings.insert(attempt, Closing { unsettled, leader: None });
     }
 
-    /// Answers an order that was executed, if its attempt has closed the gate here. Returns whether the gate has opened.
+    /// Answers an executed order if its attempt has closed the gate here. Returns whether the gate has opened.
     pub(super) fn acknowledge(
         &mut self,
         env: &Env,
@@ -113,7 +113,7 @@ pub(super) fn answer_data_query(
     drop(leader.try_send(LayersReport { report: Some(Report::Data(DataAnswer { id, device_id, data_at_byte })) }));
 }
 
-/// The first byte of data at or after `from`, in the groups whose primary is here.
+/// Returns the first byte of data at or after `from`, in the PGs whose primary is here.
 fn first_data(env: &Env, store: &Store, heads: &Heads, volume: &VolumeInfo, from: u64) -> Option<u64> {
     let map = heads.map();
     let head = volume.layers.head;

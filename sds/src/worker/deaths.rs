@@ -116,7 +116,7 @@ impl Deaths {
             let proven = map.sds.get(&device.sds).is_some_and(|sds| sds.proven_dead);
             let refused = self.refused.get(id).is_some_and(|member| member.incarnation == device.incarnation);
             if proven && refused {
-                tracing::info!(device = %env.own.device, peer = %id, "the peer is proven dead; nobody waits for its leases");
+                tracing::info!(device = %env.own.device, peer = %id, "peer process has terminated; its leases end immediately");
                 news |= pgs.leases_mut().ended(*id, device.incarnation);
             }
         }

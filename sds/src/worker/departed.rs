@@ -240,7 +240,7 @@ impl Departed {
                 self.postpone(pg, now);
                 continue;
             }
-            tracing::info!(%pg, device = %env.own.device, "the group belongs to other devices now; its copy here goes");
+            tracing::info!(%pg, device = %env.own.device, "deleting a stale replica: the PG has moved to other devices");
             memory.forget(pg);
             let forgotten = self.row_deleted.clone();
             // The receiver is gone if the event loop has ended.
@@ -268,13 +268,13 @@ impl Departed {
         match store.drop_some(pg, PURGE_BATCH) {
             Ok(Dropped::Some | Dropped::Last) => {}
             Ok(Dropped::All) => {
-                tracing::info!(%pg, device = %env.own.device, "nothing is left of a copy that lost its place");
+                tracing::info!(%pg, device = %env.own.device, "stale replica deleted");
                 pgs.discard_recovered(pg);
                 self.dropped(pg);
                 pgs.push(pg, Event::Emptied);
                 return Some(pg);
             }
-            Err(error) => tracing::warn!(%pg, %error, "a copy that lost its place is not dropped yet"),
+            Err(error) => tracing::warn!(%pg, %error, "cannot delete a stale replica yet; will retry"),
         }
         None
     }

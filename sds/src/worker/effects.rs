@@ -93,7 +93,7 @@ impl Worker {
             Effect::Scrubbed { chunk, outcome } => self.scrub.on_checked(&self.env, &self.store, pg, chunk, outcome),
             Effect::Unreadable { chunk, extent } => {
                 self.scrub.cannot_read(pg, chunk);
-                tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: data that cannot be read here, and no other in-sync copy has it");
+                tracing::error!(%pg, device = %self.env.own.device, %chunk, ?extent, "critical: data is unreadable here and on every other in-sync replica");
                 self.env.counters.unreadable_blocks.fetch_add(1, Ordering::Relaxed);
             }
             Effect::Reserve { chunk, spare } => {

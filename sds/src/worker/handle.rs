@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{clock::MonotonicTime, histogram::Histogram};
+use pflex_common::{clock::MonotonicTime, display::format_duration, histogram::Histogram};
 use pflex_proto::{
     ids::{DeviceId, Member, PgId, Revision},
     pb::{DeviceCensus, DeviceLayers, DeviceRates},
@@ -164,7 +164,7 @@ impl DeviceCounters {
         let mut said = self.join_trouble.lock().unwrap_or_else(PoisonError::into_inner);
         if *said != trouble {
             if let Some(why) = &trouble {
-                tracing::warn!(why, "a copy is not filled; it is tried again, less and less often");
+                tracing::warn!(why, "resync is stuck; retrying with backoff");
             }
             *said = trouble;
         }
@@ -183,9 +183,9 @@ impl DeviceCounters {
     /// or cannot complete a resync.
     pub(crate) fn trouble(&self) -> Option<String> {
         if self.ahead_of_map.load(Ordering::Relaxed) {
-            let why = "its chunks are sorted into more placement groups than its pool has by the newest map, so it follows nothing \
-                       of that: the map is of before the groups doubled, or of a backup from before; if it stays so, remove the \
-                       device, and add it anew and empty";
+            let why = "ignoring the cluster map: the device has more placement groups than its pool has in the map, \
+                       which predates a PG split or comes from an older backup; if this persists, run \
+                       `pflex device remove` and add the device again, empty";
             return Some(why.to_owned());
         }
         self.join_trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -201,9 +201,11 @@ impl DeviceCounters {
         match self.hung_ms.load(Ordering::Relaxed) {
             0 => self.poison.get().cloned().or_else(|| {
                 let hung = self.meter.oldest(now).filter(|age| *age > DISK_HANGS)?;
-                Some(format!("an operation of its disk has not ended for {} s", hung.as_secs()))
+                Some(format!("a disk operation has hung for {}", format_duration(Duration::from_secs(hung.as_secs()))))
             }),
-            hung_ms => Some(format!("its data thread has hung for {} s", hung_ms / 1000)),
+            hung_ms => {
+                Some(format!("its data thread has hung for {}", format_duration(Duration::from_secs(hung_ms / 1000))))
+            }
         }
     }
 }
@@ -231,7 +233,7 @@ impl DeviceHandle {
     pub(crate) fn offer(&self, command: Command) -> bool {
         let offered = self.commands.try_send(command);
         if offered.is_err() {
-            tracing::debug!(device = %self.own.device, "the data thread takes no more commands");
+            tracing::debug!(device = %self.own.device, "command dropped: the data thread's queue is full or closed");
         }
         offered.is_ok()
     }

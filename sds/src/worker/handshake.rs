@@ -18,14 +18,14 @@ pub(super) fn accept(links: &mut Links, cx: &mut LinkContext<'_>, accepted: Acce
     let Accepted { stream, hello, request_id, leftover } = accepted;
     let stream = match stream.join() {
         Ok(stream) => stream,
-        Err(error) => return tracing::warn!(%error, "a connection was lost on its way to the data thread"),
+        Err(error) => return tracing::warn!(%error, "cannot hand a connection over to the data thread"),
     };
     let version = common_version(hello.oldest, hello.newest);
     let wrong = if hello.cluster != cx.env.cluster {
         Some((RefusalCode::WrongCluster, format!("this device belongs to cluster {}", cx.env.cluster)))
     } else if version.is_none() {
         let known = format!("{OLDEST_PROTOCOL_VERSION} to {PROTOCOL_VERSION}");
-        Some((RefusalCode::WrongVersion, format!("this server speaks versions {known} of the data protocol")))
+        Some((RefusalCode::WrongVersion, format!("this server supports versions {known} of the data protocol")))
     } else if let Peer::Replication(member) | Peer::Lease(member) | Peer::Move(member) = hello.peer {
         links.check_peer(cx.env, member).err().map(|why| (RefusalCode::NotReady, why))
     } else {

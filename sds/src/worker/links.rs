@@ -123,7 +123,7 @@ impl Links {
         self.targets.get(&device).copied()
     }
 
-    /// Keeps the tasks that dial a wanted device at its present address, starts those that are missing, and ends the rest.
+    /// Keeps the dial tasks whose device and address are unchanged, starts the missing ones, and ends the rest.
     fn redial<'a>(
         &self,
         mut before: Dialing,
@@ -233,8 +233,8 @@ impl Dialer {
                     }
                     gone.cancelled().await;
                 }
-                Ok(Err(error)) => tracing::debug!(peer = %self.endpoint, %error, "no link to the peer"),
-                Err(_) => tracing::debug!(peer = %self.endpoint, "the peer does not answer the greeting"),
+                Ok(Err(error)) => tracing::debug!(peer = %self.endpoint, %error, "cannot connect to the peer"),
+                Err(_) => tracing::debug!(peer = %self.endpoint, "handshake with the peer timed out"),
             }
             tokio::time::sleep(REDIAL).await;
         }
@@ -258,7 +258,7 @@ impl Dialer {
         queue.push(FrameKind::Hello, 1, &hello, Bytes::new());
         let mut reader = FrameReader::new(stream);
         queue.send_all(reader.stream_mut()).await?;
-        let answer = reader.next().await?.ok_or_else(|| anyhow::anyhow!("closed before the greeting was answered"))?;
+        let answer = reader.next().await?.ok_or_else(|| anyhow::anyhow!("connection closed during the handshake"))?;
         match answer.header.kind {
             FrameKind::HelloReply => {
                 let reply: HelloReply = answer.message()?;
@@ -276,13 +276,15 @@ impl Dialer {
 /// must not displace it.
 fn is_welcome(member: Member, known: Option<(SdsId, Incarnation)>, linked: Option<Member>) -> Result<(), String> {
     match known {
-        None => Err(format!("the map here has no device {}", member.device)),
-        Some((sds, _)) if sds != member.sds => Err(format!("device {} is of sds {sds}", member.device)),
+        None => Err(format!("device {} is not in this server's cluster map", member.device)),
+        Some((sds, _)) if sds != member.sds => Err(format!("device {} belongs to server {sds}", member.device)),
         Some((_, incarnation)) if incarnation > member.incarnation => {
-            Err(format!("device {} lives in incarnation {incarnation}", member.device))
+            Err(format!("device {} has restarted and is now in incarnation {incarnation}", member.device))
         }
         Some(_) => match linked {
-            Some(later) if later.incarnation > member.incarnation => Err(format!("{later} is linked here")),
+            Some(later) if later.incarnation > member.incarnation => {
+                Err(format!("a later incarnation is already connected: {later}"))
+            }
             Some(_) | None => Ok(()),
         },
     }
@@ -309,7 +311,7 @@ impl Links {
     pub(super) fn on_link(&mut self, cx: &mut LinkContext<'_>, link: LinkUp) {
         if let Err(why) = self.check_peer(cx.env, link.member) {
             // Dropping the link makes the dialer try again.
-            return tracing::debug!(peer = %link.member, why, "a link is not taken");
+            return tracing::debug!(peer = %link.member, why, "link to a peer rejected");
         }
         let party = match link.purpose {
             Purpose::Replication => Party::Replication(link.member),
@@ -400,7 +402,8 @@ impl Links {
         let Some(connection) = connections.get_mut(id) else { return };
         if connection.version < wire::LAYERS_SINCE && wire::is_layered(&message.body) {
             // The peer will never answer, and will therefore be removed from the PG.
-            return tracing::error!(peer = %message.to, pg = %message.pg, "a copy of volumes with snapshots is on a server of an older release, which knows no layers");
+            return tracing::error!(peer = %message.to, pg = %message.pg, "cannot replicate a volume with snapshots: the peer runs a release without snapshot support; \
+                 upgrade it");
         }
         let mut body = Vec::with_capacity(256);
         let plain;
@@ -417,7 +420,7 @@ impl Links {
         connections.push_traced(id, (FrameKind::Replication, 0), trace, &Encoded(body), payload);
         let unsent = connections.get(id).map_or(0, |connection| connection.outgoing.unsent_bytes());
         if unsent > MAX_UNSENT_BYTES {
-            self.drop_peer(env, connections, pgs, id, message.to, "it does not read what it is sent");
+            self.drop_peer(env, connections, pgs, id, message.to, "the peer is not reading: its send queue is full");
         }
     }
 
@@ -446,19 +449,12 @@ impl Links {
                     pgs,
                     id,
                     member,
-                    "a message with a wrong sender or damaged data",
+                    "message with a wrong sender or corrupt data",
                 );
             }
             Some(Err(error)) => return self.drop_peer(env, connections, pgs, id, member, &error.to_string()),
             None => {
-                return self.drop_peer(
-                    env,
-                    connections,
-                    pgs,
-                    id,
-                    member,
-                    "a frame that has no place on a replication link",
-                );
+                return self.drop_peer(env, connections, pgs, id, member, "unexpected frame on a replication link");
             }
         };
         if let Body::Write { write, .. } = &mut message.body {

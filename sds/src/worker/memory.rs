@@ -74,7 +74,7 @@ impl Memory {
         self.coming.events.push((pg, event));
         let is_news = |known: &RememberedConfig| self.known.get(&pg) != Some(known) || !self.rows.contains(&pg);
         if let Some(known) = known.filter(is_news) {
-            debug_assert!(!self.knows_newer(pg, &known), "what is newer is never forgotten");
+            debug_assert!(!self.knows_newer(pg, &known), "an older configuration never replaces a newer one");
             self.known.insert(pg, known.clone());
             self.rows.insert(pg);
             self.coming.to_remember.push((pg, known));

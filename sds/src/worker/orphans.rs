@@ -68,8 +68,9 @@ impl Orphans {
             more => format!("{more} volumes"),
         };
         Some(format!(
-            "it keeps the chunks of {volumes} that the cluster does not know and no command deleted: made after the backup that \
-             it was restored from, or gone before deletions were accounted for"
+            "keeping the data of {volumes} that the cluster does not know and no command deleted: created \
+                 after the backup that the cluster was restored from, or deleted by a release that did not record \
+                 deletions"
         ))
     }
 

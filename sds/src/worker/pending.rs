@@ -57,8 +57,8 @@ pub(super) struct PendingRequests {
     last: RequestId,
     /// The number of pending requests that share each chunk's space reservation.
     creating: HashMap<(PgId, ChunkId), usize>,
-    /// For each map that revoked open requests: the revision of the map before it, and those requests. Maps skip revisions, and
-    /// the revocation may be any of the skipped ones.
+    /// For each map that revoked open requests: the revision of the previous map, and those requests. Maps skip
+    /// revisions, and the revocation may be any of the skipped ones.
     drains: VecDeque<(Revision, HashSet<RequestId>)>,
     newest: Revision,
 }
@@ -125,8 +125,8 @@ impl PendingRequests {
         self.open.iter().filter(|(_, request)| of(request)).map(|(id, request)| (*id, request.pg)).collect()
     }
 
-    /// The map is at `revision`; it is confirmed when these requests are answered. Some may be answered already: cancelling a
-    /// request that waits at the gate answers it at once.
+    /// Records that map `revision` is confirmed once these requests are answered. Some may be answered already:
+    /// cancelling a request that waits at the gate answers it at once.
     pub(super) fn drain(&mut self, revision: Revision, mut requests: HashSet<RequestId>) {
         let previous = std::mem::replace(&mut self.newest, revision);
         requests.retain(|request| self.open.contains_key(request));

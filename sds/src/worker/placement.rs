@@ -40,7 +40,7 @@ impl Placement<'_> {
             self.departed.given(pg);
         }
         if self.departed.withholds(pg) && config.member(self.env.own.device).is_some() {
-            tracing::error!(%pg, device = %self.env.own.device, "in sync here by the map, and the copy here is not whole: it takes part in nothing");
+            tracing::error!(%pg, device = %self.env.own.device, "replica is not serving: the cluster map lists it as in sync, but it is partially deleted");
         }
         // A partially deleted replica takes no part in the PG. This is called again once the deletion is complete.
         if (mine || self.pgs.contains(&pg)) && !self.departed.withholds(pg) {

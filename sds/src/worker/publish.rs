@@ -93,13 +93,17 @@ pub(super) fn publish(
 fn said(pg: PgId, trouble: JoinTrouble, others: usize) -> String {
     let mut said = match trouble {
         JoinTrouble::Unreadable { chunk } => {
-            format!("chunk {chunk} of group {pg} cannot be read, so a copy of the group stays incomplete")
+            format!("resync of placement group {pg} is stuck: chunk {chunk} is unreadable")
         }
-        JoinTrouble::NoSpace { device } => format!("no space on device {device} for group {pg}"),
-        JoinTrouble::CannotApply { device } => format!("device {device} cannot apply the writes of group {pg}"),
+        JoinTrouble::NoSpace { device } => {
+            format!("resync of placement group {pg} is stuck: no space on device {device}")
+        }
+        JoinTrouble::CannotApply { device } => {
+            format!("resync of placement group {pg} is stuck: device {device} cannot apply its writes")
+        }
     };
     if others > 0 {
-        said.push_str(&format!(" (and {others} other groups)"));
+        said.push_str(&format!(" (and {others} more)"));
     }
     said
 }

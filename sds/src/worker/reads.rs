@@ -229,7 +229,7 @@ impl DiskReader<'_> {
             Fetched::Unsound { pg, round, chunk } => return self.verify_blocks(pg, round, chunk),
         };
         let data = result
-            .inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "a read failed"))
+            .inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "disk read failed"))
             .ok();
         let event = match purpose {
             Purpose::Read { request, range, extent } => {

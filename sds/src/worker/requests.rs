@@ -7,11 +7,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use pflex_common::{clock::MonotonicTime, map::ClusterMap};
+use pflex_common::{clock::MonotonicTime, map::ClusterMap, size::format_size};
 use pflex_proto::{
     codec::Wire as _,
     data::{AllocationReply, Checksums, FlushReply, ReadReply, Refusal, RefusalCode, WriteReply},
     frame::FrameKind,
+    geometry::CHUNK_SIZE,
     ids::{ChunkId, LayerId, PgId, Revision, Version, VolatilityId, VolumeId},
 };
 
@@ -104,7 +105,12 @@ impl Requests {
         let Some(head) = cx.heads.head_for(&cx.env.map, &io, writes).filter(|_| !writes || cx.moves.admits_write(&io))
         else {
             if !self.gate.hold(request, admitted) {
-                self.reject(cx, request, RefusalCode::Busy, "too many requests wait for a snapshot or a move".into());
+                self.reject(
+                    cx,
+                    request,
+                    RefusalCode::Busy,
+                    "too many requests are waiting for a snapshot or a volume move".into(),
+                );
             }
             return;
         };
@@ -134,9 +140,9 @@ impl Requests {
         // and, for blocks of layers above 0, on all replicas (L14).
         if write.creates_chunk && layer == LayerId(0) {
             if !cx.store.reserve(pg, place, cx.resync.units_withheld_from_clients(cx.store, write.spare)) {
-                let spare = cx.resync.device_spare_units(cx.store);
+                let spare = format_size(cx.resync.device_spare_units(cx.store) as u64 * u64::from(CHUNK_SIZE));
                 let why =
-                    format!("device {} has no space for another chunk; {spare} MiB are kept spare", cx.env.own.device);
+                    format!("device {} has no space for another chunk; {spare} are kept spare", cx.env.own.device);
                 return self.reject(cx, request, RefusalCode::NoSpace, why);
             }
             self.pending.set_creates(request, place);
@@ -289,7 +295,12 @@ impl Requests {
                 cx.connections.push(id, FrameKind::ReadReply, request_id, &reply, data.data);
             }
             Outcome::Refused(replication::Refusal::Cancelled) if pending.called_back => {
-                cx.connections.refuse(id, request_id, RefusalCode::NotReady, "the volume has begun a new layer".into());
+                cx.connections.refuse(
+                    id,
+                    request_id,
+                    RefusalCode::NotReady,
+                    "the write was interrupted by a snapshot or a volume move and must be resent".into(),
+                );
             }
             // L17: the client will never resend this operation, so the volume move need not record its id.
             Outcome::Refused(replication::Refusal::OldOperation) if pending.authority.is_none() => {

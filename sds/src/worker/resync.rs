@@ -58,7 +58,7 @@ pub(super) struct Resync {
 impl Resync {
     pub(super) fn set_policy(&mut self, policy: RebuildPolicy) {
         if self.policy != policy {
-            tracing::info!(mode = %policy.mode, paused = policy.paused, rate = policy.bytes_per_second, chunks = policy.concurrency, "copies are filled by a new policy");
+            tracing::info!(mode = %policy.mode, paused = policy.paused, rate = policy.bytes_per_second, chunks = policy.concurrency, "rebuild policy changed");
             self.policy = policy;
             self.credit = 0.0;
         }

@@ -229,7 +229,7 @@ impl Scrub {
             ScrubOutcome::Busy => self.come_back(again, now.plus(COME_BACK)),
             ScrubOutcome::Suspect if !is_in_use(env, chunk) => {}
             ScrubOutcome::Suspect => {
-                tracing::warn!(%pg, device = %env.own.device, %chunk, "copies seem to differ; they are compared once more");
+                tracing::warn!(%pg, device = %env.own.device, %chunk, "scrub found a possible mismatch between replicas; will compare them again");
                 self.come_back(Asked { confirmed: true, ..again }, now.plus(SECOND_LOOK));
             }
             // The PG's new primary scrubs the chunk.
@@ -244,11 +244,12 @@ impl Scrub {
                 self.bad_blocks += bad as u64;
                 self.mismatches += found.differing as u64;
                 if bad > 0 {
-                    tracing::warn!(%pg, device = %env.own.device, %chunk, bad_here = found.bad_here, bad_elsewhere = found.bad_elsewhere, "a scrub found blocks that cannot be read");
+                    tracing::warn!(%pg, device = %env.own.device, %chunk, bad_here = found.bad_here, bad_elsewhere = found.bad_elsewhere, "scrub found unreadable blocks");
                     env.counters.scrub_bad_blocks.fetch_add(bad as u64, Ordering::Relaxed);
                 }
                 if found.differing > 0 {
-                    tracing::error!(%pg, device = %env.own.device, %chunk, copies = found.differing, "critical: sound copies differed under one version; they were made equal to the primary's");
+                    tracing::error!(%pg, device = %env.own.device, %chunk, copies = found.differing, "critical: scrub found replicas with different data for the same version; overwrote them \
+                         with the primary's data");
                     env.counters.scrub_mismatches.fetch_add(found.differing as u64, Ordering::Relaxed);
                 }
             }

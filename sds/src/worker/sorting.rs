@@ -83,14 +83,14 @@ impl PgSplit {
         self.unsorted.is_some()
     }
 
-    /// Returns whether purging and merging may submit changes. They also wait for a split: a PG whose deletion completed
-    /// would receive a post-split configuration too early.
+    /// Returns whether purging and merging may submit changes. They also wait for a split: a PG whose deletion
+    /// completed would receive a post-split configuration too early.
     pub(super) fn allows_background_work(&self, store: &Store) -> bool {
         store.stats().waiting_changes == 0 && store.poison().is_none() && self.unsorted.is_none()
     }
 
-    /// Returns the next step of a pending split; `None` if there is nothing to do yet. A failed store is split after the
-    /// device is reopened.
+    /// Returns the next step of a pending split; `None` if there is nothing to do yet. A failed store is split after
+    /// the device is reopened.
     pub(super) fn next_step(&mut self, store: &Store) -> Option<SplitStep> {
         let unsorted = self.unsorted.filter(|_| store.poison().is_none())?;
         if unsorted.paused {
@@ -186,7 +186,7 @@ impl SplitPlan {
         scrub.sorted(into, from);
         if from < into.pg_count {
             let took_ms = begun.elapsed().as_millis();
-            tracing::info!(device = %env.own.device, pool = %into.pool, from, into = into.pg_count, chunks, took_ms, "chunks are sorted into more placement groups");
+            tracing::info!(device = %env.own.device, pool = %into.pool, from, into = into.pg_count, chunks, took_ms, "PG split finished");
         }
     }
 }
@@ -374,8 +374,8 @@ mod tests {
     #[tokio::test]
     async fn a_device_whose_disk_is_slow_goes_on_until_it_can_sort_and_answers_while_it_waits() {
         let double = async {
-            let (memory, meta) = disk().await;
-            let device = FaultyDevice::new(memory);
+            let (device, meta) = disk().await;
+            let device = FaultyDevice::new(device);
             let delay = |kind| device.inject(Fault { kind, after: 0, within: None, injected: Injected::Delay });
             let (config, _reports) = testing::config(device.clone(), &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
@@ -433,8 +433,8 @@ mod tests {
     #[tokio::test]
     async fn a_disk_that_is_never_quiet_is_sorted_all_the_same() {
         let double = async {
-            let (memory, meta) = disk().await;
-            let (config, _reports) = testing::config(memory, &meta);
+            let (device, meta) = disk().await;
+            let (config, _reports) = testing::config(device, &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
             let own = worker.env.own;

@@ -76,7 +76,7 @@ impl JournalSpans {
     /// Ends all spans as failed.
     pub(super) fn fail(&mut self, device: DeviceId, pg: PgId) {
         for (_, span) in self.under_way.drain(..) {
-            end_journal(span, Some("the copy cannot apply it".to_owned()), device, pg);
+            end_journal(span, Some("the replica cannot apply the write".to_owned()), device, pg);
         }
     }
 }

@@ -39,11 +39,13 @@ impl Orphans {
         let Some(tree) = self.next(&env.map) else { return false };
         match store.trim_tree(tree, PURGE_BATCH) {
             Ok(0) => {
-                tracing::info!(device = %env.own.device, volume = %tree, "the space of a deleted volume is free");
+                tracing::info!(device = %env.own.device, volume = %tree, "freed the space of a deleted volume");
                 self.purged(tree);
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(volume = %tree, %error, "space of a deleted volume is not freed yet"),
+            Err(error) => {
+                tracing::warn!(volume = %tree, %error, "cannot free the space of a deleted volume yet; will retry")
+            }
         }
         true
     }

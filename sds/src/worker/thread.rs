@@ -45,7 +45,7 @@ struct AbortOnPanic;
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!("a data thread panicked; ending the process");
+            tracing::error!("a data thread panicked; aborting the process");
             std::process::abort();
         }
     }
@@ -71,7 +71,7 @@ pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
         // sockets.
         let worker = runtime.spawn_local(async move {
             if let Err(error) = config.store.use_uring() {
-                tracing::info!(device = %own.device, %error, "io_uring is not available; threads do all disk IO");
+                tracing::info!(device = %own.device, %error, "io_uring is not available; using a thread pool for disk IO");
             }
             Worker::new(config, for_thread, receiver).run().await;
         });

@@ -257,7 +257,7 @@ impl Worker {
                 let _ = begun.send(());
                 let _ = until.recv();
             }
-            Command::Stop(_) => unreachable!("the loop takes it"),
+            Command::Stop(_) => unreachable!("the event loop handles `Stop`"),
         }
     }
 

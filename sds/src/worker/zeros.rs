@@ -28,7 +28,7 @@ pub(super) fn find_zeros(
 ) -> Result<ZerosReply, Refused> {
     let last = chunks.checked_sub(1).and_then(|more| io.chunk.index.0.checked_add(more.into()));
     let Some(last) = last.filter(|_| chunks <= MAX_ZEROS_CHUNKS) else {
-        return Err((RefusalCode::BadRange, format!("{chunks} chunks from {} are no range", io.chunk)).into());
+        return Err((RefusalCode::BadRange, format!("invalid range: {chunks} chunks from {}", io.chunk)).into());
     };
     let now = env.surroundings();
     let volume = authority.is_in_force(now)?;

@@ -170,8 +170,9 @@ pub(super) fn read_layer(store: &mut Store, of: &Living, chunk: ChunkId, range: 
     }
 }
 
-/// Whether this replica can supply a block of a living layer for a repair. A hole stands for zeros that the other replica
-/// has written, but only by the tree in force here: by an older one, the block may have been merged into another layer.
+/// Returns whether this replica can supply a block of a live layer for a repair. A hole stands for zeros that the other
+/// replica has written, but only under the tree in force here: under an older one, the block may have been merged into
+/// another layer.
 pub(super) fn can_supply(store: &Store, trees: &Trees, of: &Living, place: ChunkId, extent: Extent) -> bool {
     let Some(tree) = &of.tree else { return true };
     let reads_zeros = |block| store.holder(&tree.view(of.layer), place, block).is_none();

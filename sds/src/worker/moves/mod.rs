@@ -109,7 +109,7 @@ impl Moves {
         let now = env.time();
         let late = self.pieces.iter().filter(|(_, piece)| piece.deadline <= now);
         for request in late.map(|(request, _)| *request).collect::<Vec<_>>() {
-            self.on_copied(env, request, Err("a server of the new pool does not answer".to_owned()));
+            self.on_copied(env, request, Err("a server of the target pool did not answer in time".to_owned()));
         }
         self.outgoing.values_mut().for_each(Round::tick);
         self.has_work |= !self.outgoing.is_empty();

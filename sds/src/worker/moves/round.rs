@@ -29,7 +29,7 @@ const MAX_DOUBLINGS: u32 = 6;
 /// Consecutive failures of a step after which it is reported as stuck; a failover would cause fewer.
 const FAILURES_TOLD: u32 = 5;
 /// The error for which the MDM leader cancels a move, because the target pool's other volumes need the space.
-pub(super) const NO_SPACE: &str = "the new pool has no room for it";
+pub(super) const NO_SPACE: &str = "the target pool is out of space";
 
 /// The state of one round of an outgoing move.
 #[derive(Debug)]

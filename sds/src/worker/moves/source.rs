@@ -143,7 +143,9 @@ impl Moves {
                 self.send_piece(env, links, connections, request, None)
             }
             Outcome::Read { data } => self.send_piece(env, links, connections, request, Some(data)),
-            Outcome::Refused(refusal) => self.on_copied(env, request, Err(format!("reading chunk {place}: {refusal}"))),
+            Outcome::Refused(refusal) => {
+                self.on_copied(env, request, Err(format!("cannot read chunk {place}: {refusal}")))
+            }
             Outcome::Written { .. } | Outcome::Flushed { .. } => {}
         }
     }
@@ -163,7 +165,7 @@ impl Moves {
         let pg = PgId { pool: moving.to_pool, index: pg_of(chunk.vtree, chunk.index, pg_count) };
         let route = env.map.pgs.get(&pg).and_then(|config| Some((config.epoch, links.target(config.primary?)?)));
         let Some((epoch, link)) = route else {
-            return self.on_copied(env, request, Err(format!("no primary of placement group {pg} is reached")));
+            return self.on_copied(env, request, Err(format!("the primary of placement group {pg} is unreachable")));
         };
         let executed = match step {
             Step::Layer(_) => None,

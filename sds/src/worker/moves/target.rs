@@ -42,7 +42,7 @@ pub(in crate::worker) fn on_source_frame(
             on_copy(requests, cx, id, frame.header.request_id, &copy, &frame.payload)
         }
         Ok(_) | Err(_) => {
-            tracing::warn!(kind = ?frame.header.kind, "a frame has no place on the link of a move; closing");
+            tracing::warn!(kind = ?frame.header.kind, "closing a volume move link: unexpected frame");
             cx.connections.close(id);
         }
     }
@@ -108,11 +108,14 @@ impl Moves {
     ) -> Result<Head, (RefusalCode, &'static str)> {
         let moving = self.incoming.get(&chunk.vtree).filter(|moving| moving.copying.contains(&chunk.layer));
         let Some((moving, tree)) = moving.zip(pgs.trees().get(&chunk.vtree)) else {
-            return Err((RefusalCode::NotReady, "a server of the new pool knows of no such round of the move"));
+            return Err((
+                RefusalCode::NotReady,
+                "this round of the move is not in the cluster map of a server of the target pool",
+            ));
         };
         let pool = env.map.pools.get(&moving.to_pool);
         if pool.map(|pool| PgId { pool: pool.id, index: pg_of(chunk.vtree, chunk.index, pool.pg_count) }) != Some(*pg) {
-            return Err((RefusalCode::WrongEpoch, "the placement groups of the new pool have doubled"));
+            return Err((RefusalCode::WrongEpoch, "the placement groups of the target pool were split"));
         }
         Ok(Head::of(chunk.layer, Arc::new(tree.view(chunk.layer))))
     }
@@ -120,12 +123,12 @@ impl Moves {
 
 fn content(copy: &CopyRequest, payload: &Bytes) -> Result<WriteKind<Payload>, (RefusalCode, &'static str)> {
     if BlockRange::from_bytes(copy.offset, copy.length).is_none() {
-        return Err((RefusalCode::BadRange, "a move copies whole blocks of one chunk"));
+        return Err((RefusalCode::BadRange, "a volume move must copy whole blocks of one chunk"));
     }
     if copy.checksums.is_empty() && payload.is_empty() {
         return Ok(WriteKind::Zeroes);
     }
     let data = (payload.len() == copy.length as usize).then(|| Payload::computed(copied_if_small(payload)));
     let sound = data.filter(|data| *data.checksums == *copy.checksums);
-    sound.map(WriteKind::Data).ok_or((RefusalCode::BadChecksum, "the data was damaged on the way"))
+    sound.map(WriteKind::Data).ok_or((RefusalCode::BadChecksum, "checksum mismatch: the data was corrupted in transit"))
 }

@@ -1,4 +1,4 @@
-//! A model of the MDM leader, which does one command at a time. The real one has a simulator of its own, with a model of the
+//! A model of the MDM leader, which runs one command at a time. The real leader has its own simulator.
 //! servers.
 
 use std::{

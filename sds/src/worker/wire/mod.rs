@@ -133,7 +133,7 @@ impl Encoder<'_> {
     }
 
     fn list<T>(&mut self, items: &[T], encode: impl Fn(&mut Self, &T)) -> &mut Self {
-        self.put(&u32::try_from(items.len()).expect("no list of ours nears 2^32 elements"));
+        self.put(&u32::try_from(items.len()).expect("lists have far fewer than 2^32 elements"));
         for item in items {
             encode(self, item);
         }
@@ -392,7 +392,7 @@ impl Wire for LeaseMessage {
                 from.encode(out);
                 to.encode(out);
                 asked_at.0.encode(out);
-                u32::try_from(epochs.len()).expect("a device has far fewer groups").encode(out);
+                u32::try_from(epochs.len()).expect("a device has far fewer PGs").encode(out);
                 for (pg, epoch) in epochs {
                     pg.encode(out);
                     epoch.encode(out);
