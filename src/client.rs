@@ -7,7 +7,7 @@ use std::{
 
 use pflex_common::{
     mdm::{Connection, MdmClient, MdmError, Patience, RequestId},
-    net::{CertificateProblem, Endpoint},
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
     bearer::Bearer,
@@ -84,17 +84,21 @@ struct Login {
 }
 
 impl Session {
-    pub(crate) fn new(members: Vec<Endpoint>, timeout: Duration, trace: Trace) -> Self {
-        Self { mdm: MdmClient::new(caller(), members), timeout, trace, login: Arc::default(), is_dry_run: false }
+    pub(crate) fn new(members: Vec<Endpoint>, timeout: Duration, trace: Trace, tls: &TlsContext) -> Self {
+        Self { mdm: MdmClient::new(caller(), members, tls), timeout, trace, login: Arc::default(), is_dry_run: false }
     }
 
     /// Creates a session for `members`, pinned to their cluster id if they have one.
-    pub(crate) fn with(members: Members, timeout: Duration, trace: Trace) -> Self {
-        let session = Self::new(members.mdm, timeout, trace);
+    pub(crate) fn with(members: Members, timeout: Duration, trace: Trace, tls: &TlsContext) -> Self {
+        let session = Self::new(members.mdm, timeout, trace, tls);
         if let Some(cluster) = members.cluster {
             session.mdm.set_cluster(cluster);
         }
         session
+    }
+
+    pub(crate) fn tls(&self) -> &TlsContext {
+        self.mdm.tls()
     }
 
     /// Returns the trace context that `ask!` and `change!` attach to every call.
@@ -201,7 +205,7 @@ impl Session {
                 break;
             }
         }
-        match CertificateProblem::among(&self.mdm.members()).filter(|_| status::reason(&last).is_none()) {
+        match self.tls().certificate_problem(&self.mdm.members()).filter(|_| status::reason(&last).is_none()) {
             Some(problem) => Err(Failure::new(Exit::Unreachable, format!("{what}: {problem}")).cause(last)),
             None => Err(Failure::status(what, last)),
         }
@@ -306,7 +310,9 @@ mod tests {
     use super::*;
 
     fn exit(error: MdmError) -> Exit {
-        Session::new(vec![], Duration::from_secs(5), Trace::new(1, 1)).failure("create volume demo", "", error).exit()
+        Session::new(vec![], Duration::from_secs(5), Trace::new(1, 1), &TlsContext::plaintext())
+            .failure("create volume demo", "", error)
+            .exit()
     }
 
     #[test]
@@ -366,9 +372,10 @@ mod tests {
         let listener = pflex_common::net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let server = tonic::transport::Server::builder().add_service(Full(reply.leak()));
-        tokio::spawn(server.serve_with_incoming(pflex_common::net::incoming(listener)));
+        tokio::spawn(server.serve_with_incoming(pflex_common::net::incoming(listener, &TlsContext::plaintext())));
         let patience = Duration::from_secs(60);
-        let session = Session::new(vec![Endpoint::new("127.0.0.1", port)], patience, Trace::new(1, 1));
+        let session =
+            Session::new(vec![Endpoint::new("127.0.0.1", port)], patience, Trace::new(1, 1), &TlsContext::plaintext());
         let request = ListRequest { stale: true, name: String::new() };
         for freshness in [Freshness::Linearizable, Freshness::Stale] {
             let listed = ask!(session, "list volumes", freshness, AdminClient.list_volumes(request.clone())).unwrap();

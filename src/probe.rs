@@ -6,7 +6,7 @@
 
 use std::{io, time::Duration};
 
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::pb::{
     Addresses, SdcStats, SdcStatsRequest, SdsStats, SdsStatsRequest, sdc_management_client::SdcManagementClient,
     sds_management_client::SdsManagementClient,
@@ -28,15 +28,15 @@ pub(crate) enum Answer<T> {
 }
 
 /// Probes a storage server.
-pub(crate) async fn server(endpoint: Endpoint, limit: Duration) -> Answer<SdsStats> {
-    let channel = endpoint.channel();
+pub(crate) async fn server(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> Answer<SdsStats> {
+    let channel = endpoint.channel(tls);
     let call = async move { SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await };
     ask(&endpoint, limit, call).await
 }
 
 /// Probes a storage client.
-pub(crate) async fn client(endpoint: Endpoint, limit: Duration) -> Answer<SdcStats> {
-    let channel = endpoint.channel();
+pub(crate) async fn client(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> Answer<SdcStats> {
+    let channel = endpoint.channel(tls);
     let call = async move { SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await };
     ask(&endpoint, limit, call).await
 }
@@ -46,17 +46,18 @@ const TABLE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Probes the component `who` (`sds sds1`) for a table. A failure is reported on stderr and returns `None`, so that the
 /// other rows are still shown.
-pub(crate) async fn for_table<T, A: Future<Output = Answer<T>>>(
+pub(crate) async fn for_table<'a, T, A: Future<Output = Answer<T>>>(
     who: &str,
     addresses: Option<&Addresses>,
-    probe: impl FnOnce(Endpoint, Duration) -> A,
+    tls: &'a TlsContext,
+    probe: impl FnOnce(Endpoint, Duration, &'a TlsContext) -> A,
 ) -> Option<T> {
     let management = addresses.map(|addresses| addresses.management.as_str()).unwrap_or_default();
     let Ok(endpoint) = management.parse::<Endpoint>() else {
         eprintln!("{who} has no management port");
         return None;
     };
-    match probe(endpoint, TABLE_LIMIT).await {
+    match probe(endpoint, TABLE_LIMIT, tls).await {
         Answer::Serves(stats) => return Some(stats),
         Answer::Nobody => eprintln!("{who} is down: its management port {management} refuses connections"),
         Answer::Silent | Answer::Unreachable => eprintln!("{who}: no answer from its management port {management}"),
@@ -94,15 +95,18 @@ mod tests {
     async fn a_dead_process_is_told_from_one_that_does_not_answer() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
-        assert!(matches!(server(endpoint.clone(), LIMIT).await, Answer::Silent));
-        assert!(matches!(client(endpoint.clone(), LIMIT).await, Answer::Silent));
+        assert!(matches!(server(endpoint.clone(), LIMIT, &TlsContext::plaintext()).await, Answer::Silent));
+        assert!(matches!(client(endpoint.clone(), LIMIT, &TlsContext::plaintext()).await, Answer::Silent));
         drop(listener);
-        assert!(matches!(server(endpoint, LIMIT).await, Answer::Nobody));
+        assert!(matches!(server(endpoint, LIMIT, &TlsContext::plaintext()).await, Answer::Nobody));
     }
 
     #[tokio::test]
     async fn a_name_that_leads_nowhere_proves_nothing() {
         let endpoint = Endpoint::new("nowhere.invalid", 9);
-        assert!(matches!(server(endpoint, Duration::from_secs(5)).await, Answer::Unreachable));
+        assert!(matches!(
+            server(endpoint, Duration::from_secs(5), &TlsContext::plaintext()).await,
+            Answer::Unreachable
+        ));
     }
 }

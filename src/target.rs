@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use pflex_common::{net::identity, tls::AUTHORITY};
+use pflex_common::{net::TlsContext, tls::AUTHORITY};
 
 use crate::{
     context::{self, ContextFile, Wishes},
@@ -49,10 +49,10 @@ impl TopTarget {
 }
 
 impl Target {
-    pub(crate) fn members(&self) -> Result<Members, Failure> {
+    /// Returns the cluster's MDMs, and makes `tls` trust its CA if one is configured.
+    pub(crate) fn members(&self, tls: &TlsContext) -> Result<Members, Failure> {
         if let Some((source, dir)) = self.tls_dir() {
-            identity::trust(&dir)
-                .map_err(|error| Failure::new(Exit::Usage, format!("{source}: {error}")).cause(error))?;
+            tls.trust_ca(&dir).map_err(|error| Failure::new(Exit::Usage, format!("{source}: {error}")).cause(error))?;
         }
         let named = context::resolve(&self.wishes(), variable, load)?;
         // An explicit MDM list is not extended from the member cache.

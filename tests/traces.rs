@@ -21,6 +21,7 @@ use opentelemetry_proto::tonic::{
     common::v1::any_value::Value,
     trace::v1::Span,
 };
+use pflex_common::net::TlsContext;
 use tonic::{Request, Response, Status};
 
 /// Enough writes that some are sampled at the rate of 1 %.
@@ -62,7 +63,7 @@ impl Collector {
             runtime.block_on(async {
                 let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("some port is free");
                 address.send(listener.local_addr().expect("it is bound")).expect("the test waits for it");
-                let incoming = pflex_common::net::incoming(listener);
+                let incoming = pflex_common::net::incoming(listener, &TlsContext::plaintext());
                 tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming).await
             })
         });

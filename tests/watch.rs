@@ -17,7 +17,7 @@ use std::{
 use kit::Cluster;
 use pflex_common::{
     mdm::{MdmClient, Patience},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
     pb::{CreateDomainRequest, WatchRequest, admin_client::AdminClient, map_client::MapClient},
@@ -44,7 +44,7 @@ async fn follow(members: Vec<Endpoint>, first: usize, roams: bool, goal: Arc<Ato
     let (mut from_revision, mut at) = (0, first);
     while !there() {
         let request = WatchRequest { from_revision, ..Default::default() };
-        let opened = MapClient::new(members[at % members.len()].channel()).watch(request).await;
+        let opened = MapClient::new(members[at % members.len()].channel(&TlsContext::plaintext())).watch(request).await;
         at += usize::from(roams);
         let mut stream = match opened {
             Ok(stream) => stream.into_inner(),
@@ -76,7 +76,7 @@ async fn create_domain(client: &MdmClient, name: &str) {
 
 /// Creates domains one after the other, and returns their names.
 async fn write(n: usize, members: Vec<Endpoint>, over: Arc<AtomicBool>) -> Vec<String> {
-    let client = MdmClient::new(format!("writer {n}"), members);
+    let client = MdmClient::new(format!("writer {n}"), members, &TlsContext::plaintext());
     let mut made = Vec::new();
     while !over.load(Ordering::Relaxed) {
         let name = format!("w{n}-{}", made.len());
@@ -116,7 +116,7 @@ fn watchers_are_told_every_change_once_and_in_order_while_leaders_are_killed() {
         for writer in writers {
             made.extend(writer.await.expect("it writes"));
         }
-        let client = MdmClient::new("last", members);
+        let client = MdmClient::new("last", members, &TlsContext::plaintext());
         // A restarted member retains few changes, so lagging watchers get a full map. Write until the histories have
         // enough updates to corrupt.
         for n in 0.. {

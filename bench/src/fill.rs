@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 use pflex_common::{
     mdm::{MdmClient, Patience},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::pb::{CreatePoolRequest, CreateVolumeRequest, admin_client::AdminClient};
 use serde_json::json;
@@ -41,7 +41,8 @@ pub(crate) struct FillArgs {
 }
 
 pub(crate) async fn run(args: &FillArgs, at: Vec<Endpoint>) -> anyhow::Result<String> {
-    let clients: Vec<MdmClient> = (0..args.clients).map(|n| MdmClient::new(format!("fill-{n}"), at.clone())).collect();
+    let clients: Vec<MdmClient> =
+        (0..args.clients).map(|n| MdmClient::new(format!("fill-{n}"), at.clone(), &TlsContext::plaintext())).collect();
     let (pools, took) = share_out(&clients, args, args.pools, create_pool).await.context("pools")?;
     let pools = pools.summary(took);
     let (volumes, took) = share_out(&clients, args, args.volumes, create_volume).await.context("volumes")?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use pflex_common::{
     mdm::{MdmClient, Patience},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::pb::{CreateVolumeRequest, ListRequest, RenameRequest, admin_client::AdminClient};
 use tonic::transport::Channel;
@@ -43,13 +43,13 @@ impl Client {
     pub(crate) async fn open(system: System, at: &[Endpoint], n: u32) -> anyhow::Result<Self> {
         let mut client = match system {
             System::Pflex => {
-                let client = MdmClient::new(format!("bench-{n}"), at.to_vec());
+                let client = MdmClient::new(format!("bench-{n}"), at.to_vec(), &TlsContext::plaintext());
                 let names = [format!("bench-{n}-a"), format!("bench-{n}-b")];
                 let name = make_volume(&client, &names).await?;
                 Self::Pflex { client: Box::new(client), turn: usize::from(name == names[1]), names }
             }
             System::Etcd => {
-                let members = at.iter().map(Endpoint::channel).collect();
+                let members = at.iter().map(|member| member.channel(&TlsContext::plaintext())).collect();
                 Self::Etcd { members, turn: n as usize, key: format!("bench-{n}") }
             }
         };

@@ -34,9 +34,10 @@ uint32_t pflex_abi_version(void);
 const char *pflex_last_error(void);
 
 /* Registers this process as the storage client (SDC) that the configuration file describes. A negative timeout waits for ever.
+ * A process may have several clients, also of different clusters; each needs its own data directory.
  * Starts two threads that block all signals. If SIGPIPE has its default action, installs a handler that does nothing.
  *   -EINVAL     the configuration is wrong (or the errno of reading it)
- *   -EBUSY      this process is connected already, or another one uses the data directory
+ *   -EBUSY      another client, in this or another process, uses the data directory
  *   -EACCES     the cluster does not know this client, or refuses it
  *   -ETIMEDOUT  no MDM answered */
 int pflex_connect(const char *config_path, int timeout_ms, pflex_client **client);

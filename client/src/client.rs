@@ -1,21 +1,18 @@
-//! The SDC of this process, from its registration to its end.
+//! One SDC inside this process, from its registration to its end.
 //!
 //! A control thread runs the daemon's own code for the map, health reports, certificates and the management port. Block IO runs
-//! in the [`Driver`]. A process has at most one client, because its TLS identity is process-wide.
+//! in the [`Driver`]. Each client has its own threads and TLS context, so a process may have several.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
-    sync::{
-        Arc, Once, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Once, OnceLock},
     thread::{self, JoinHandle},
     time::Duration,
 };
 
 use pflex_common::{
-    net::{CertificateProblem, Endpoint, data, identity},
+    net::{Endpoint, TlsContext},
     shutdown::Shutdown,
     telemetry,
 };
@@ -41,23 +38,25 @@ impl Client {
     /// Starts the threads of the SDC that a configuration file describes. They inherit this thread's signal mask.
     ///
     /// # Errors
-    /// When the configuration is wrong, or this process has a client already.
+    /// When the configuration is or its certificates are invalid.
     pub fn start(config: &Path) -> Result<Connecting, Error> {
-        let (config, slot) = (Config::read(config)?, ProcessSlot::take()?);
-        prepare_process(&config)?;
+        let config = Config::read(config)?;
+        prepare_process();
+        let tls = pflex_credentials::tls_context("sdc", config.tls.as_ref(), config.data_plane);
+        let tls = tls.map_err(|error| Error::caused(libc::EINVAL, &error))?;
         let no_thread = |error| Error::io("start a thread", &error);
         let shared =
             Shared { driver: Arc::new(Driver::start(config.sdc.busy_poll).map_err(no_thread)?), ended: Arc::default() };
         let mdms = config.sdc.mdm.clone();
         let ((ready, volumes), shutdown) = (oneshot::channel(), Shutdown::new());
         let embedding = Embedding { data: shared.driver.handle(), ready };
-        let (ended, stop) = (Arc::clone(&shared.ended), shutdown.clone());
+        let (ended, stop, context) = (Arc::clone(&shared.ended), shutdown.clone(), tls.clone());
         let thread = thread::Builder::new().name("pflex-control".into()).spawn(move || {
-            let why = catch_unwind(AssertUnwindSafe(|| run_control(config, embedding, stop)));
+            let why = catch_unwind(AssertUnwindSafe(|| run_control(config, context, embedding, stop)));
             ended.get_or_init(|| why.unwrap_or_else(|_panic| Error::panicked()));
         });
-        let control = Control { shared, shutdown, thread: Some(thread.map_err(no_thread)?), _slot: slot };
-        Ok(Connecting { volumes, control, mdms })
+        let control = Control { shared, shutdown, thread: Some(thread.map_err(no_thread)?) };
+        Ok(Connecting { volumes, control, mdms, tls })
     }
 
     /// Opens a volume that is mapped to this client. Its submitted requests carry tags of type `T`.
@@ -85,6 +84,7 @@ pub struct Connecting {
     volumes: oneshot::Receiver<Arc<MappedVolumes>>,
     control: Control,
     mdms: Vec<Endpoint>,
+    tls: TlsContext,
 }
 
 impl Connecting {
@@ -93,7 +93,7 @@ impl Connecting {
     /// # Errors
     /// When the SDC cannot start, or the timeout is over.
     pub fn wait(self, timeout: Option<Duration>) -> Result<Client, Error> {
-        let (Self { volumes, mut control, mdms }, timeout) = (self, timeout.unwrap_or(Duration::MAX));
+        let (Self { volumes, mut control, mdms, tls }, timeout) = (self, timeout.unwrap_or(Duration::MAX));
         match control.shared.driver.block_on(async { tokio::time::timeout(timeout, volumes).await }) {
             Ok(Ok(volumes)) => Ok(Client { volumes, control }),
             Ok(Err(_ended)) => {
@@ -101,7 +101,13 @@ impl Connecting {
                 Err(control.shared.ended.get().cloned().unwrap_or_else(Error::panicked))
             }
             Err(_elapsed) => {
-                let why = CertificateProblem::among(&mdms)
+                // A data directory that is in use is reported however short the timeout is.
+                control.stop();
+                if let Some(busy) = control.shared.ended.get().filter(|why| why.errno() == libc::EBUSY) {
+                    return Err(busy.clone());
+                }
+                let why = tls
+                    .certificate_problem(&mdms)
                     .map_or_else(|| "; PFLEX_LOG=debug shows why".to_owned(), |problem| format!(": {problem}"));
                 let mdms = mdms.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 Err(Error::new(
@@ -133,7 +139,6 @@ struct Control {
     shared: Shared,
     shutdown: Shutdown,
     thread: Option<JoinHandle<()>>,
-    _slot: ProcessSlot,
 }
 
 impl Control {
@@ -150,59 +155,39 @@ impl Drop for Control {
     }
 }
 
-/// The right to be the one client of this process.
-#[derive(Debug)]
-struct ProcessSlot;
-
-static SLOT_TAKEN: AtomicBool = AtomicBool::new(false);
-
-impl ProcessSlot {
-    fn take() -> Result<Self, Error> {
-        if SLOT_TAKEN.swap(true, Ordering::Acquire) {
-            return Err(Error::new(libc::EBUSY, "this process is connected already; share that client"));
-        }
-        Ok(Self)
-    }
-}
-
-impl Drop for ProcessSlot {
-    fn drop(&mut self) {
-        SLOT_TAKEN.store(false, Ordering::Release);
-    }
-}
-
-fn prepare_process(config: &Config) -> Result<(), Error> {
+fn prepare_process() {
     // Standard error and the OTEL_ variables belong to the application, unless it opts in with PFLEX_LOG.
     if std::env::var_os("PFLEX_LOG").is_some() {
         // It runs to the end of the process, because a logger can be installed only once.
         static TELEMETRY: Once = Once::new();
         TELEMETRY.call_once(|| std::mem::forget(telemetry::start("pflex-sdc")));
     }
-    match &config.tls {
-        Some(tls) => tls.assume("sdc").map_err(|error| Error::caused(libc::EINVAL, &error))?,
-        None => identity::forget(),
-    }
-    static FIRST_CHOICE: OnceLock<data::DataPlane> = OnceLock::new();
-    if *FIRST_CHOICE.get_or_init(|| config.data_plane) != config.data_plane {
-        return Err(Error::invalid("`data_plane` must stay as it was when this process first connected"));
-    }
-    data::choose(config.data_plane);
     // glibc keeps freed memory up to twice the largest block freed so far (mallopt(3), the dynamic mmap threshold). Without
     // this it gives the buffers of large requests back to the kernel, and the next ones fault their pages in again.
     drop(std::hint::black_box(Vec::<u8>::with_capacity(16 << 20)));
-    Ok(())
 }
 
 /// Returns why the SDC has ended.
-fn run_control(Config { sdc, tls, .. }: Config, embedding: Embedding, shutdown: Shutdown) -> Error {
+fn run_control(
+    Config { sdc, tls, .. }: Config,
+    context: TlsContext,
+    embedding: Embedding,
+    shutdown: Shutdown,
+) -> Error {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Error::io("start the control thread", &error),
     };
-    telemetry::logs::report_changes_to(sdc.mdm.clone(), pflex_proto::pb::ComponentKind::Sdc, sdc.name.clone());
     let outcome = runtime.block_on(async {
-        pflex_credentials::maintain("sdc", sdc.name.clone(), sdc.mdm.clone(), Some(&sdc.data_dir), tls.as_ref());
-        daemon::run_embedded(sdc, embedding, shutdown).await
+        pflex_credentials::maintain(
+            "sdc",
+            sdc.name.clone(),
+            sdc.mdm.clone(),
+            Some(&sdc.data_dir),
+            tls.as_ref(),
+            &context,
+        );
+        daemon::run_embedded(sdc, context, embedding, shutdown).await
     });
     runtime.shutdown_timeout(LAST_WORK);
     outcome.map_or_else(Error::from, |()| Error::new(libc::ESHUTDOWN, "the client has ended"))

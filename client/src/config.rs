@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use pflex_common::{input::config_value, net::data::DataPlane, text_file};
+use pflex_common::{input::config_value, net::identity::DataPlane, text_file};
 use pflex_credentials::{DATA_PLANE, TLS_CERTIFICATES, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};
 use pflex_sdc::daemon::{ConfigFile, SdcConfig};
 use toml::{Table, Value};

@@ -1,7 +1,7 @@
 //! TLS from files: a directory with PEM files under the names that qemu, libnbd and nbdkit use for theirs.
 //!
 //! `ca-cert.pem` holds the CA; `server-cert.pem` (with any intermediates) and `server-key.pem` are the server's own. A
-//! configuration from [`server`] reads them once; [`crate::net::identity`] can reload the cluster's certificates.
+//! configuration from [`server`] reads them once; a [`TlsContext`](crate::net::TlsContext) can reload the cluster's certificates.
 
 use std::{
     path::{Path, PathBuf},

@@ -17,10 +17,7 @@ use pflex_common::{
     clock::{rfc3339, wall_ms},
     durable::{self, DurableError},
     mdm::{MdmClient, MdmError, Patience},
-    net::{
-        Endpoint,
-        identity::{self, Encryption},
-    },
+    net::{Endpoint, TlsContext, identity::Encryption},
     text_file,
     tls::{AUTHORITY, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };
@@ -168,30 +165,35 @@ impl Certificates {
     }
 
     /// Installs these certificates in the given mode for new connections. A console needs only the CAs.
-    pub(crate) fn assume(&self, encryption: Option<Encryption>, is_console: bool) -> Result<(), TlsError> {
+    pub(crate) fn assume(
+        &self,
+        tls: &TlsContext,
+        encryption: Option<Encryption>,
+        is_console: bool,
+    ) -> Result<(), TlsError> {
         match encryption {
-            None => identity::forget(),
-            Some(encryption) if is_console => identity::trust_for(&self.0, encryption)?,
-            Some(encryption) => identity::assume(&self.0, encryption)?,
+            None => tls.clear(),
+            Some(encryption) if is_console => tls.trust_ca_in_mode(&self.0, encryption)?,
+            Some(encryption) => tls.install(&self.0, encryption)?,
         }
         Ok(())
     }
 
     /// Renews the certificate whenever it is due, for the life of the process. Externally issued certificates are left
     /// alone.
-    pub(crate) async fn keep_new(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>) {
-        if identity::own().is_none() || mdm.is_empty() {
+    pub(crate) async fn keep_new(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>, tls: TlsContext) {
+        if tls.member().is_none() || mdm.is_empty() {
             return;
         }
-        let (here, client) = (Self(dir), MdmClient::new(kind, mdm.clone()));
+        let (here, client) = (Self(dir), MdmClient::new(kind, mdm.clone(), &tls));
         // A separate client, whose connections present the certificate even to a local MDM.
-        let showing = MdmClient::new(kind, mdm.clone());
-        let anonymous = MdmClient::new(kind, mdm);
+        let showing = MdmClient::new(kind, mdm.clone(), &tls.presenting_certificate());
+        let anonymous = MdmClient::new(kind, mdm, &tls.anonymous());
         let (mut shown, mut was_out_of_date, mut next) = (here.shown(), false, Instant::now());
         loop {
             // A co-located process may share these files and have renewed the certificate.
             let now = here.shown();
-            if now != shown && identity::renew(&here.0).is_ok() {
+            if now != shown && tls.reload(&here.0).is_ok() {
                 shown = now;
             }
             let is_out_of_date = here.is_out_of_date(wall_ms());
@@ -252,7 +254,7 @@ impl Certificates {
             return Ok(());
         }
         self.trust(&trusted, wall_ms())?;
-        identity::renew(&self.0)?;
+        client.tls().reload(&self.0)?;
         tracing::info!("this process trusts the authorities that the cluster trusts now");
         Ok(())
     }
@@ -287,30 +289,30 @@ impl Certificates {
         let text = text_file::read(&self.0.join(SERVER_KEY)).map_err(|error| wrong(error.to_string()))?;
         let key = KeyPair::from_pem(&text).map_err(|error| wrong(error.to_string()))?;
         let public_key = key.public_key_raw().to_vec();
-        let given = identity::showing(client.read(Patience::within(PATIENCE), |connection| {
+        let given = client.read(Patience::within(PATIENCE), |connection| {
             let request = RenewRequest { public_key: public_key.clone(), hosts: self.hosts() };
             async move { JoiningClient::new(connection).renew(request).await }
-        }));
-        self.install(&given.await?, wall_ms())
+        });
+        self.install(client.tls(), &given.await?, wall_ms())
     }
 
     async fn reissue(&self, client: &MdmClient) -> Result<(), RenewError> {
         let certificate = String::from_utf8_lossy(&self.shown().unwrap_or_default()).into_owned();
         let request = ReissueRequest { certificate, hosts: self.hosts() };
-        let given = identity::anonymously(client.read(Patience::within(PATIENCE), |connection| {
+        let given = client.read(Patience::within(PATIENCE), |connection| {
             let request = request.clone();
             async move { JoiningClient::new(connection).reissue(request).await }
-        }));
-        self.install(&given.await?, wall_ms())
+        });
+        self.install(client.tls(), &given.await?, wall_ms())
     }
 
     /// A certificate that is not valid by this host's clock never replaces one that is. It does replace another invalid one,
     /// because the wrong clock may be this host's.
-    fn install(&self, given: &pb::Certificates, now_ms: u64) -> Result<(), RenewError> {
+    fn install(&self, tls: &TlsContext, given: &pb::Certificates, now_ms: u64) -> Result<(), RenewError> {
         let invalid = Leaf::from_pem(given.chain.as_bytes()).filter(|leaf| !leaf.is_valid_at(now_ms));
         if invalid.is_none() || self.is_out_of_date(now_ms) {
             self.keep(given)?;
-            identity::renew(&self.0)?;
+            tls.reload(&self.0)?;
         }
         invalid.map_or(Ok(()), |Leaf { not_before_ms, not_after_ms, .. }| {
             Err(RenewError::ClocksDiffer { not_before_ms, not_after_ms, now_ms })
@@ -365,12 +367,12 @@ mod tests {
         let (here, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
         here.write(&issued_in(&here, 2030)).unwrap();
         for wrong_year in [2029, 2031] {
-            let error = here.install(&issued_in(&here, wrong_year), now).unwrap_err();
+            let error = here.install(&TlsContext::plaintext(), &issued_in(&here, wrong_year), now).unwrap_err();
             assert!(error.to_string().contains("correct the clock"), "{error}");
             assert!(!here.is_out_of_date(now));
         }
         assert!(here.is_out_of_date(start_of(2031)));
-        here.install(&issued_in(&here, 2031), start_of(2031)).unwrap();
+        here.install(&TlsContext::plaintext(), &issued_in(&here, 2031), start_of(2031)).unwrap();
         assert!(!here.is_out_of_date(start_of(2031)));
     }
 

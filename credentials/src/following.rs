@@ -8,10 +8,7 @@ use std::{path::Path, time::Duration};
 use pflex_common::{
     durable::DurableError,
     mdm::{MdmClient, MdmError, Patience},
-    net::{
-        Endpoint,
-        identity::{self, Encryption},
-    },
+    net::{Endpoint, TlsContext, identity::Encryption},
     tls::TlsError,
 };
 use pflex_proto::{
@@ -29,11 +26,18 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Spawns the certificate renewal and TLS migration tasks for a process of a `kind` such as `sdc`. They end with the
 /// current runtime.
-pub fn maintain(kind: &'static str, name: String, mdm: Vec<Endpoint>, data_dir: Option<&Path>, tls: Option<&Tls>) {
+pub fn maintain(
+    kind: &'static str,
+    name: String,
+    mdm: Vec<Endpoint>,
+    data_dir: Option<&Path>,
+    tls: Option<&Tls>,
+    context: &TlsContext,
+) {
     if let Some(tls) = tls {
-        tokio::spawn(Certificates::keep_new(tls.dir.clone(), kind, mdm.clone()));
+        tokio::spawn(Certificates::keep_new(tls.dir.clone(), kind, mdm.clone(), context.clone()));
     }
-    if let Some(following) = Following::new(kind, name, mdm, data_dir, tls) {
+    if let Some(following) = Following::new(kind, name, mdm, data_dir, tls, context) {
         tokio::spawn(following.run());
     }
 }
@@ -65,13 +69,21 @@ struct Following {
     name: String,
     mdm: Vec<Endpoint>,
     certificates: Certificates,
+    context: TlsContext,
     /// The configuration fixes the TLS mode, so the process does not migrate.
     configured: bool,
 }
 
 impl Following {
     /// Returns `None` without an MDM address or a data directory.
-    fn new(kind: &str, name: String, mdm: Vec<Endpoint>, data_dir: Option<&Path>, tls: Option<&Tls>) -> Option<Self> {
+    fn new(
+        kind: &str,
+        name: String,
+        mdm: Vec<Endpoint>,
+        data_dir: Option<&Path>,
+        tls: Option<&Tls>,
+        context: &TlsContext,
+    ) -> Option<Self> {
         let certificates = Certificates::in_data_dir(data_dir?);
         let configured = tls.is_some_and(|tls| tls.configured);
         let kind = match kind {
@@ -80,13 +92,13 @@ impl Following {
             "sdc" => ComponentKind::Sdc,
             _console => ComponentKind::Mgmt,
         };
-        (!mdm.is_empty()).then_some(Self { kind, name, mdm, certificates, configured })
+        (!mdm.is_empty()).then_some(Self { kind, name, mdm, certificates, context: context.clone(), configured })
     }
 
     /// Polls the cluster for the life of the process.
     async fn run(self) {
-        let client = MdmClient::new(self.name.clone(), self.mdm.clone());
-        let mut renews = identity::own().is_some();
+        let client = MdmClient::new(self.name.clone(), self.mdm.clone(), &self.context);
+        let mut renews = self.context.member().is_some();
         loop {
             let wait = match self.step(&client).await {
                 Ok(wait) => wait,
@@ -97,10 +109,10 @@ impl Following {
                     if error.is_a_refusal() { UNKNOWN } else { RETRY }
                 }
             };
-            if !renews && identity::own().is_some() {
+            if !renews && self.context.member().is_some() {
                 renews = true;
                 let dir = self.certificates.dir().to_owned();
-                tokio::spawn(Certificates::keep_new(dir, self.kind_word(), self.mdm.clone()));
+                tokio::spawn(Certificates::keep_new(dir, self.kind_word(), self.mdm.clone(), self.context.clone()));
             }
             tokio::time::sleep(wait).await;
         }
@@ -108,7 +120,7 @@ impl Following {
 
     /// Switches to the mode that the cluster requests, and returns the delay until the next poll.
     async fn step(&self, client: &MdmClient) -> Result<Duration, FollowError> {
-        let now = identity::encryption();
+        let now = self.context.encryption();
         let mut reply = self.ask(client, now, Vec::new()).await?;
         if now.is_none() && to(&reply).is_some() && !self.configured {
             let key = self.certificates.own_key().map_err(FollowError::Key)?;
@@ -125,7 +137,7 @@ impl Following {
         }
         // Persist the mode before reporting it, so that it survives a crash.
         self.certificates.take(to)?;
-        if let Err(error) = self.certificates.assume(to, self.kind == ComponentKind::Mgmt) {
+        if let Err(error) = self.certificates.assume(&self.context, to, self.kind == ComponentKind::Mgmt) {
             // Roll back, or the next start would fail on the unusable certificates.
             self.certificates.take(now)?;
             return Err(error.into());

@@ -3,7 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use pflex_common::{
-    net::{self, data::DataPlane, identity::Encryption},
+    net::{
+        TlsContext,
+        identity::{DataPlane, Encryption},
+    },
     tls::TlsError,
 };
 
@@ -77,16 +80,19 @@ pub struct Tls {
     pub trust_loopback: bool,
 }
 
-impl Tls {
-    /// Installs the certificates for this process, of a `kind` such as `sdc`.
-    ///
-    /// # Errors
-    /// When a file is missing or wrong.
-    pub fn assume(&self, kind: &str) -> Result<(), TlsError> {
-        net::trust_loopback(self.trust_loopback);
-        Certificates::at(self.dir.clone()).assume(Some(self.encryption), !self.configured && kind == "mgmt")
+/// Creates the TLS context of a process of a `kind` such as `sdc`, with the certificates of `settings`, if any.
+///
+/// # Errors
+/// When a file is missing or invalid.
+pub fn tls_context(kind: &str, settings: Option<&Tls>, data_plane: DataPlane) -> Result<TlsContext, TlsError> {
+    let context = TlsContext::new(data_plane, settings.is_none_or(|tls| tls.trust_loopback));
+    if let Some(tls) = settings {
+        Certificates::at(tls.dir.clone()).assume(&context, Some(tls.encryption), !tls.configured && kind == "mgmt")?;
     }
+    Ok(context)
+}
 
+impl Tls {
     /// Loads the settings persisted by a TLS migration (`pflex cluster secure`), if any.
     fn taken(data_dir: &Path) -> Result<Option<Self>, String> {
         let certificates = Certificates::in_data_dir(data_dir);

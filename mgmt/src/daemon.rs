@@ -6,7 +6,7 @@ use std::{io, path::PathBuf, sync::Arc};
 use futures::future::BoxFuture;
 use pflex_common::{
     mdm::MdmClient,
-    net::{self, ListenError},
+    net::{self, ListenError, TlsContext},
     shutdown::Shutdown,
     telemetry::{self, pages::Pages},
     text_file,
@@ -65,16 +65,21 @@ pub enum MgmtError {
 ///
 /// # Errors
 /// See [`MgmtError`]; the process should end with its message.
-pub fn run(config: MgmtConfig, shutdown: Shutdown) -> BoxFuture<'static, Result<(), MgmtError>> {
-    Box::pin(serve(config, shutdown))
+pub fn run(
+    config: MgmtConfig,
+    cluster_tls: TlsContext,
+    shutdown: Shutdown,
+) -> BoxFuture<'static, Result<(), MgmtError>> {
+    Box::pin(serve(config, cluster_tls, shutdown))
 }
 
-async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> {
+async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) -> Result<(), MgmtError> {
     telemetry::describe(telemetry::INSTANCE, &config.name);
     let listener = net::listen("console", &config.listen).await?;
     let store = Store::open(&config.data_dir)?;
     let tls = https::config(&config.data_dir.join("https"), &config.listen)?;
-    let mdm = MdmClient::with_memory(config.name.clone(), config.mdm.clone(), config.data_dir.join("mdms"));
+    let mdm =
+        MdmClient::with_memory(config.name.clone(), config.mdm.clone(), config.data_dir.join("mdms"), &cluster_tls);
     if let Some(path) = config.key_file {
         let read = text_file::read_secret(&path).map_err(|source| MgmtError::Key { path: path.clone(), source })?;
         let key = read.parse().map_err(|source| MgmtError::NoKey { path, source })?;
@@ -85,8 +90,8 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
     let (told, untold) = mpsc::channel(MOST_UNTOLD);
     let monitor = Monitor::new(store.clone(), Ledger::new(open, next_id), told);
     let notifier = Notifier::new(store.clone(), &config.name);
-    let certificates = CertificateReader::new(&config.name, &config.listen);
-    let sessions = Sessions::open(store.clone(), config.name, config.mdm, config.idle).await?;
+    let certificates = CertificateReader::new(&config.name, &config.listen, &cluster_tls);
+    let sessions = Sessions::open(store.clone(), config.name, config.mdm, config.idle, &cluster_tls).await?;
     let followers = Arc::new(Semaphore::new(MOST_FOLLOWERS));
 
     let caller = Caller::console(mdm.clone()).within(READING_PATIENCE);
@@ -110,7 +115,7 @@ async fn serve(config: MgmtConfig, shutdown: Shutdown) -> Result<(), MgmtError> 
     let pages = router(Arc::new(app)).into_make_service_with_connect_info::<Neighbour>();
     // No graceful shutdown: open event streams would block it, and dropping them loses nothing.
     let served = tokio::select! {
-        served = axum::serve(Connections::of(listener, tls)?, pages).into_future() => served,
+        served = axum::serve(Connections::of(listener, tls, &cluster_tls)?, pages).into_future() => served,
         () = shutdown.cancelled() => Ok(()),
     };
     reading.abort();

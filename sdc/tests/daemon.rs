@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use fake_mdm::{SDC, cluster_map, config, start_mdm, volume};
 use fake_sds::{FakeCluster, POOL};
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::ids::ClusterId;
 use pflex_proto::pb;
 use pflex_sdc::daemon::{SdcError, run};
@@ -43,7 +43,7 @@ impl Started {
         let (mdm, endpoint) = start_mdm(cluster).await;
         let dir = tempfile::tempdir().unwrap();
         let shutdown = CancellationToken::new();
-        let running = tokio::spawn(run(config(&endpoint, dir.path()), shutdown.clone()));
+        let running = tokio::spawn(run(config(&endpoint, dir.path()), TlsContext::plaintext(), shutdown.clone()));
         let mut registrations = mdm.registered.subscribe();
         let registered = registrations.wait_for(Option::is_some).await.unwrap().clone().unwrap();
         Self { mdm, dir, registered, shutdown, running }
@@ -83,7 +83,7 @@ async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
     client("nbdinfo", &[&format!("{nbd}/slow")]).await.expect("a volume of a writeback pool is served like any");
 
     let management: Endpoint = addresses.management.parse().unwrap();
-    let mut stats = pb::sdc_management_client::SdcManagementClient::new(management.channel());
+    let mut stats = pb::sdc_management_client::SdcManagementClient::new(management.channel(&TlsContext::plaintext()));
     let mut held = tokio::net::TcpStream::connect(&addresses.nbd).await.unwrap();
     // Reading the greeting ensures that the server has accepted the connection.
     tokio::io::AsyncReadExt::read_exact(&mut held, &mut [0; 8]).await.unwrap();
@@ -187,7 +187,7 @@ async fn a_client_that_another_process_took_over_ends_by_itself() {
     let cluster = FakeCluster::start(1, 1).await;
     let (mdm, endpoint) = start_mdm(&cluster).await;
     let dir = tempfile::tempdir().unwrap();
-    let running = tokio::spawn(run(config(&endpoint, dir.path()), CancellationToken::new()));
+    let running = tokio::spawn(run(config(&endpoint, dir.path()), TlsContext::plaintext(), CancellationToken::new()));
     let mut registered = mdm.registered.subscribe();
     let request = registered.wait_for(Option::is_some).await.unwrap().clone().unwrap();
     mdm.registered.send_replace(Some(pb::RegisterRequest { process_id: vec![7; 16], ..request }));
@@ -209,7 +209,8 @@ async fn a_directory_of_another_cluster_is_refused() {
     std::fs::create_dir(dir.path().join("data")).unwrap();
     let other = serde_json::json!({"version": 1, "cluster": ClusterId::from_bytes([1; 16]), "boot": 4});
     std::fs::write(dir.path().join("data/sdc.json"), other.to_string()).unwrap();
-    let error = run(config(&endpoint, dir.path()), CancellationToken::new()).await.unwrap_err();
+    let error =
+        run(config(&endpoint, dir.path()), TlsContext::plaintext(), CancellationToken::new()).await.unwrap_err();
     assert!(matches!(error, SdcError::OtherCluster { .. }), "{error}");
 }
 
@@ -219,6 +220,6 @@ async fn a_taken_port_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(&Endpoint::new("127.0.0.1", 1), dir.path());
     config.nbd = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port()).into();
-    let error = run(config, CancellationToken::new()).await.unwrap_err();
+    let error = run(config, TlsContext::plaintext(), CancellationToken::new()).await.unwrap_err();
     assert!(error.to_string().starts_with("NBD port"), "{error}");
 }

@@ -16,6 +16,7 @@ use std::process::Stdio;
 
 use fake_mdm::{cluster_map, config, start_mdm};
 use fake_sds::FakeCluster;
+use pflex_common::net::TlsContext;
 use pflex_proto::data::WriteKind;
 use pflex_sdc::daemon::run;
 use tokio::process::Command;
@@ -101,7 +102,7 @@ async fn lives_on_a_volume(kind: &str) {
     mdm.map.send_replace(map);
     let dir = tempfile::tempdir().unwrap();
     let shutdown = CancellationToken::new();
-    let running = tokio::spawn(run(config(&endpoint, dir.path()), shutdown.clone()));
+    let running = tokio::spawn(run(config(&endpoint, dir.path()), TlsContext::plaintext(), shutdown.clone()));
     mdm.registered.subscribe().wait_for(Option::is_some).await.unwrap();
     let uri = format!("nbd+unix:///demo?socket={}", dir.path().join("nbd.sock").display());
     let mut script = Command::new(NAMESPACES[0]);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use fake_mdm::{cluster_map, config, start_mdm};
 use fake_sds::FakeCluster;
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::pb;
 use pflex_sdc::daemon::run;
 use tokio::io::AsyncWriteExt as _;
@@ -32,14 +32,15 @@ async fn limits_hold_are_counted_and_change_with_the_map_while_requests_wait() {
     limit(1, 20);
     let dir = tempfile::tempdir().unwrap();
     let shutdown = CancellationToken::new();
-    let running = tokio::spawn(run(config(&endpoint, dir.path()), shutdown.clone()));
+    let running = tokio::spawn(run(config(&endpoint, dir.path()), TlsContext::plaintext(), shutdown.clone()));
     let registered = mdm.registered.subscribe().wait_for(Option::is_some).await.unwrap().clone().unwrap();
     let addresses = registered.addresses.unwrap();
     let stream = tokio::net::TcpStream::connect(&addresses.nbd).await.unwrap();
     let mut client = nbd::Client::open(stream, "demo", nbd::Form::Structured).await;
     let management: Endpoint = addresses.management.parse().unwrap();
     let stats = async || {
-        let mut client = pb::sdc_management_client::SdcManagementClient::new(management.channel());
+        let mut client =
+            pb::sdc_management_client::SdcManagementClient::new(management.channel(&TlsContext::plaintext()));
         let stats = client.stats(pb::SdcStatsRequest {}).await.unwrap().into_inner();
         stats.volumes.into_iter().find(|volume| volume.name == "demo").unwrap()
     };

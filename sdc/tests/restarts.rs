@@ -16,7 +16,7 @@ use std::time::Duration;
 use authority::Authority;
 use fake_mdm::{FakeMdm, cluster_map, config, start_mdm};
 use fake_sds::FakeCluster;
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::ids::DeviceId;
 use pflex_proto::pb::RegisterRequest;
 use pflex_sdc::daemon::{NbdTls, SdcConfig, SdcError, run};
@@ -40,7 +40,7 @@ impl Running {
     async fn start(config: SdcConfig, mdm: &FakeMdm) -> (Self, Endpoint) {
         mdm.registered.send_replace(None);
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(run(config, shutdown.clone()));
+        let task = tokio::spawn(run(config, TlsContext::plaintext(), shutdown.clone()));
         let mut registrations = mdm.registered.subscribe();
         let registered = registrations.wait_for(has_registered).await.unwrap().clone().unwrap();
         (Self { shutdown, task }, registered.addresses.unwrap().nbd.parse().unwrap())
@@ -135,7 +135,9 @@ async fn what_runs_at_the_end_is_finished_at_a_primary_that_takes_over_meanwhile
     let stats = async || {
         let management = mdm.registered.borrow().clone().unwrap().addresses.unwrap().management;
         let management: Endpoint = management.parse().unwrap();
-        let mut management = pflex_proto::pb::sdc_management_client::SdcManagementClient::new(management.channel());
+        let mut management = pflex_proto::pb::sdc_management_client::SdcManagementClient::new(
+            management.channel(&TlsContext::plaintext()),
+        );
         let stats = management.stats(pflex_proto::pb::SdcStatsRequest {}).await.unwrap().into_inner();
         stats.volumes.into_iter().find(|volume| volume.name == "demo").unwrap()
     };

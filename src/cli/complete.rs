@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
+use pflex_common::net::TlsContext;
 use pflex_proto::pb::{admin_client::AdminClient, snapshots_client::SnapshotsClient, topology_client::TopologyClient};
 
 use super::{Target, names::all};
@@ -39,9 +40,10 @@ impl Of {
 
 fn ask_for(of: Of) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let (Ok(runtime), Ok(members)) = (runtime, target(std::env::args()).members()) else { return Vec::new() };
+    let tls = TlsContext::plaintext();
+    let (Ok(runtime), Ok(members)) = (runtime, target(std::env::args()).members(&tls)) else { return Vec::new() };
     let random = uuid::Uuid::new_v4();
-    let session = Session::with(members, LIMIT, Trace::new(random.as_u128(), random.as_u64_pair().0));
+    let session = Session::with(members, LIMIT, Trace::new(random.as_u128(), random.as_u64_pair().0), &tls);
     let answer = runtime.block_on(async { tokio::time::timeout(LIMIT, names(&session, of)).await });
     answer.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -1,5 +1,6 @@
 //! `pflex device stats`: live device statistics, fetched from each server's management port.
 
+use pflex_common::net::TlsContext;
 use pflex_proto::pb::{DeviceStats, Latency, SdsRow, admin_client::AdminClient};
 
 use super::{
@@ -20,16 +21,18 @@ pub(super) async fn show(tool: &Tool, session: &Session, sds: Option<String>, vi
         let fresh = view.freshness();
         let request = sds.as_ref().map_or_else(|| all(fresh), |name| one(fresh, name));
         let rows = ask!(session, "list devices", fresh, AdminClient.list_sds(request))?.sds;
-        let answers = futures::future::join_all(rows.iter().map(of_server)).await;
+        let answers = futures::future::join_all(rows.iter().map(|row| of_server(row, session.tls()))).await;
         Ok(Document::List("devices", answers.into_iter().flatten().collect()))
     })
     .await
 }
 
-async fn of_server(row: &SdsRow) -> Vec<Record> {
+async fn of_server(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
     let Some(sds) = &row.sds else { return Vec::new() };
     let who = format!("server {}", sds.name);
-    let Some(stats) = probe::for_table(&who, sds.addresses.as_ref(), probe::server).await else { return Vec::new() };
+    let Some(stats) = probe::for_table(&who, sds.addresses.as_ref(), tls, probe::server).await else {
+        return Vec::new();
+    };
     for device in &stats.refused {
         eprintln!("{who}: {} is refused and left unchanged: {}", device.path, device.why);
     }

@@ -138,7 +138,7 @@ async fn ask_directly(
     let what = format!("query {name}");
     let endpoint = address.parse::<Endpoint>();
     let endpoint = endpoint.map_err(|_| Failure::new(Exit::Unreachable, format!("{what}: it has not registered")))?;
-    let mut client = ProcessClient::new(endpoint.channel());
+    let mut client = ProcessClient::new(endpoint.channel(session.tls()));
     let request = LogFilterRequest { filter: filter.map(ToOwned::to_owned), requested_by: String::new() };
     match tokio::time::timeout(LIMIT, client.log_filter(session.trace().carry(request))).await {
         Ok(answer) => answer.map(|reply| reply.into_inner().filter).map_err(|status| Failure::status(what, status)),

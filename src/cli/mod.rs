@@ -53,6 +53,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser as _, Subcommand};
 use clap_complete::CompleteEnv;
+use pflex_common::net::TlsContext;
 use uuid::Uuid;
 
 use crate::{
@@ -214,7 +215,12 @@ pub(crate) fn main() -> ExitCode {
 
 fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
     let Cli { options, target: top, command } = cli;
-    let tool = |target: Target| Tool { options: options.clone(), target: top.clone().under(target), trace };
+    let tool = |target: Target| Tool {
+        options: options.clone(),
+        target: top.clone().under(target),
+        trace,
+        tls: TlsContext::plaintext(),
+    };
     let done = |result: Result<(), Failure>| result.map(|()| Exit::Done);
     match command {
         Command::Up(args) => done(local::up(args, &options, trace)),
@@ -276,6 +282,8 @@ pub(crate) struct Tool {
     options: Options,
     target: Target,
     trace: Trace,
+    /// Shared by all sessions of the command. [`Tool::session`] loads the cluster's CA into it.
+    tls: TlsContext,
 }
 
 impl Tool {
@@ -297,8 +305,8 @@ impl Tool {
 
     /// Creates a session with the target cluster's MDMs.
     fn session(&self) -> Result<Session, Failure> {
-        let members = self.target.members()?;
-        Ok(Session::with(members, self.options.timeout.unwrap_or(DEFAULT_TIMEOUT), self.trace))
+        let members = self.target.members(&self.tls)?;
+        Ok(Session::with(members, self.options.timeout.unwrap_or(DEFAULT_TIMEOUT), self.trace, &self.tls))
     }
 
     /// The format given with `-o`, otherwise `default`.

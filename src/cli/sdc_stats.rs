@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pflex_common::net::TlsContext;
 use pflex_proto::pb::{ListRequest, SdcRow, VolumeStats, admin_client::AdminClient};
 
 use super::{
@@ -25,7 +26,7 @@ pub(super) async fn show(tool: &Tool, session: &Session, sdc: Option<String>, vi
         let fresh = view.freshness();
         let request = sdc.as_ref().map_or_else(|| all(fresh), |name| one(fresh, name));
         let rows = ask!(session, "list clients", fresh, AdminClient.list_sdcs(request))?.sdcs;
-        let answers = futures::future::join_all(rows.iter().map(of_client)).await;
+        let answers = futures::future::join_all(rows.iter().map(|row| of_client(row, session.tls()))).await;
         Ok(Document::List("mappings", answers.into_iter().flatten().collect()))
     })
     .await
@@ -37,15 +38,17 @@ pub(super) async fn connections(session: &Session, volume: &str, sdc: &str) -> O
     let reply = ask!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
     let component = reply.sdcs.into_iter().next()?.component?;
     let endpoint = component.addresses?.management.parse().ok()?;
-    let Answer::Serves(stats) = probe::client(endpoint, PROBE).await else { return None };
+    let Answer::Serves(stats) = probe::client(endpoint, PROBE, session.tls()).await else { return None };
     let id = pflex_proto::reference::id_of(volume);
     Some(stats.volumes.iter().find(|row| row.name == volume || Some(row.volume_id) == id)?.connections)
 }
 
-async fn of_client(row: &SdcRow) -> Vec<Record> {
+async fn of_client(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
     let Some(sdc) = &row.sdc else { return Vec::new() };
     let who = format!("client {}", sdc.name);
-    let Some(stats) = probe::for_table(&who, sdc.addresses.as_ref(), probe::client).await else { return Vec::new() };
+    let Some(stats) = probe::for_table(&who, sdc.addresses.as_ref(), tls, probe::client).await else {
+        return Vec::new();
+    };
     if stats.resumed {
         eprintln!("{who}: serving from its saved cluster map and tokens; no MDM has answered it yet");
     }

@@ -11,7 +11,7 @@ use std::{fmt::Write as _, time::Duration};
 use pflex_common::{
     display::{format_ms, state_label},
     escape,
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient};
 
@@ -50,13 +50,13 @@ pub(super) async fn run(args: Args, tool: &Tool) -> Result<Exit, Failure> {
     args.view
         .repeat(async || {
             let servers = servers(&session, args.view.freshness()).await?;
-            let suspects = suspects(&servers).await;
+            let suspects = suspects(&servers, session.tls()).await;
             // Fetched after the probes: a server that answered has registered, so the status covers its current
             // incarnation.
             let mut status = cluster::fetch(&session, args.view.freshness()).await?;
             suspect(&mut status, suspects);
             healthy.set(is_healthy(&status));
-            let io = client_stats(&status).await;
+            let io = client_stats(&status, session.tls()).await;
             match tool.format(Format::Table) {
                 Format::Table | Format::Wide => {
                     let mut text = screen(&status, &servers, &io, output::colours());
@@ -87,12 +87,13 @@ async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failur
 }
 
 /// Probes the servers that the MDM considers active, and returns a warning for each that does not answer.
-async fn suspects(servers: &[Sds]) -> Vec<Reason> {
+async fn suspects(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
     let asking = servers.iter().filter(|server| server.alive).filter_map(|server| {
         let endpoint: Endpoint = server.addresses.as_ref()?.management.parse().ok()?;
         let object = format!("sds {}", server.name);
+        let tls = tls.clone();
         Some(tokio::spawn(async move {
-            let why = match probe::server(endpoint.clone(), SERVER_TIMEOUT).await {
+            let why = match probe::server(endpoint.clone(), SERVER_TIMEOUT, &tls).await {
                 Answer::Nobody => {
                     format!("connection refused at its management port {endpoint}; the MDM has not marked it down yet")
                 }
@@ -128,13 +129,14 @@ struct ClientIo {
     stats: SdcStats,
 }
 
-async fn client_stats(status: &ClusterStatus) -> Vec<ClientIo> {
+async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo> {
     let clients = status.components.iter().filter(|component| component.kind() == ComponentKind::Sdc);
     let asking = clients.take(MOST_CLIENTS).filter_map(|component| {
         let endpoint: Endpoint = component.addresses.as_ref()?.management.parse().ok()?;
         let name = component.name.clone();
+        let tls = tls.clone();
         Some(tokio::spawn(async move {
-            match probe::client(endpoint, STATS_TIMEOUT).await {
+            match probe::client(endpoint, STATS_TIMEOUT, &tls).await {
                 Answer::Serves(stats) => Some(ClientIo { name, stats }),
                 Answer::Nobody | Answer::Silent | Answer::Unreachable => None,
             }

@@ -16,7 +16,7 @@ use pflex_common::{
     certificate::Part,
     durable,
     mdm::{MdmClient, MdmError, Patience},
-    net::{Endpoint, identity},
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
     ids::{ClusterId, StoreUuid},
@@ -150,11 +150,12 @@ impl Joining<'_> {
             store: store.map(|store| store.as_bytes().to_vec()).unwrap_or_default(),
             hosts: certificates.hosts(),
         };
-        identity::pin(self.invitation.token.authority);
+        let tls = TlsContext::plaintext();
+        tls.pin_ca(self.invitation.token.authority);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
         let reply = runtime.block_on(async {
-            let client = MdmClient::new(self.part.word(), self.invitation.mdm.clone());
+            let client = MdmClient::new(self.part.word(), self.invitation.mdm.clone(), &tls);
             let join = client.read(Patience::within(PATIENCE), |connection| {
                 let request = request.clone();
                 async move { JoiningClient::new(connection).join(request).await }

@@ -17,11 +17,10 @@ use std::{error::Error, path::PathBuf, time::Duration};
 
 use pflex_common::{
     certificate::Part,
-    net::data,
+    net::TlsContext,
     shutdown::{self, Shutdown},
     telemetry::{self, Telemetry},
 };
-use pflex_proto::pb::ComponentKind;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
@@ -106,21 +105,21 @@ pub(crate) struct MgmtArgs {
 pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
     let args = join::settle(Part::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args, None)?;
-    let _running = start(&args, &settings)?;
+    let (tls, _running) = start(&args, &settings)?;
     let file: pflex_mgmt::ConfigFile = settings.parse()?;
     let name = file.name.clone();
     let config = file.validate().map_err(|error| settings.refuse(error))?;
-    serve(&settings, name, async |shutdown| pflex_mgmt::run(config, shutdown).await)
+    serve(&settings, &tls, name, async |shutdown| pflex_mgmt::run(config, tls.clone(), shutdown).await)
 }
 
 pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
     let args = join::settle(Part::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<MdmConfigFile>("mdm", &args, None)?;
-    let _running = start(&args, &settings)?;
+    let (tls, _running) = start(&args, &settings)?;
     let file: MdmConfigFile = settings.parse()?;
     let name = format!("mdm{}", file.id);
     let config = MdmConfig::try_from(file).map_err(|error| settings.refuse(error))?;
-    serve(&settings, name, async |shutdown| pflex_mdm::daemon::run(config, shutdown).await)
+    serve(&settings, &tls, name, async |shutdown| pflex_mdm::daemon::run(config, tls.clone(), shutdown).await)
 }
 
 /// Creates the empty store of a new MDM, once per member (S18). A store left by an interrupted run is accepted: the
@@ -137,9 +136,9 @@ pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
 pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
     let args = join::settle(Part::Sds, args.daemon, &args.join, &args.devices)?;
     let settings = Settings::load::<pflex_sds::daemon::ConfigFile>("sds", &args, target.mdm.clone())?;
-    let _running = start(&args, &settings)?;
+    let (tls, _running) = start(&args, &settings)?;
     let (config, name) = (sds_config(&settings)?, settings.parse::<pflex_sds::daemon::ConfigFile>()?.name);
-    serve(&settings, name, async |shutdown| {
+    serve(&settings, &tls, name, async |shutdown| {
         let (ask, asked) = tokio::sync::mpsc::channel(1);
         // If the SIGHUP handler cannot be installed, the server runs without reloading.
         if let Ok(mut hangups) = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
@@ -150,7 +149,7 @@ pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
                 .and_then(|settings| sds_config(&settings));
             settings.map_err(|failure| failure.to_string())
         };
-        pflex_sds::daemon::run(config, pflex_sds::daemon::Reload::new(asked, read), shutdown).await
+        pflex_sds::daemon::run(config, tls.clone(), pflex_sds::daemon::Reload::new(asked, read), shutdown).await
     })
 }
 
@@ -162,14 +161,16 @@ fn sds_config(settings: &Settings) -> Result<pflex_sds::daemon::SdsConfig, Failu
 pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
     let args = join::settle(Part::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_sdc::daemon::ConfigFile>("sdc", &args, target.mdm)?;
-    let _running = start(&args, &settings)?;
+    let (tls, _running) = start(&args, &settings)?;
     let file: pflex_sdc::daemon::ConfigFile = settings.parse()?;
     let config = file.validate().map_err(|error| settings.refuse(error))?;
-    serve(&settings, config.name.clone(), async |shutdown| pflex_sdc::daemon::run(config, shutdown).await)
+    serve(&settings, &tls, config.name.clone(), async |shutdown| {
+        pflex_sdc::daemon::run(config, tls.clone(), shutdown).await
+    })
 }
 
 /// Common process setup. The returned guards hold the pid file and keep telemetry running until the process exits.
-fn start(args: &DaemonArgs, settings: &Settings) -> Result<(Telemetry, Option<PidFile>), Failure> {
+fn start(args: &DaemonArgs, settings: &Settings) -> Result<(TlsContext, (Telemetry, Option<PidFile>)), Failure> {
     if args.detach {
         // Fails only for a process group leader, which was not started by `up` and needs no new session.
         let _ = rustix::process::setsid();
@@ -179,12 +180,10 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(Telemetry, Option<Pi
         tracing::warn!("the variable {variable} is ignored: pflex {} has no such setting", settings.kind);
     }
     raise_file_limit();
-    if let Some(tls) = &settings.tls {
-        tls.assume(settings.kind).map_err(|error| settings.refuse(error))?;
-    }
-    data::choose(settings.data_plane);
+    let tls = pflex_credentials::tls_context(settings.kind, settings.tls.as_ref(), settings.data_plane);
+    let tls = tls.map_err(|error| settings.refuse(error))?;
     // Drop order matters: telemetry stops before the pid file is released.
-    Ok((telemetry, settings.pid_file.as_deref().map(PidFile::take).transpose()?))
+    Ok((tls, (telemetry, settings.pid_file.as_deref().map(PidFile::take).transpose()?)))
 }
 
 /// Raises the open file limit to the hard limit. An MDM or SDS has thousands of connections; the usual soft limit of
@@ -201,6 +200,7 @@ const LAST_WORDS: Duration = Duration::from_secs(5);
 /// Runs a daemon until it stops. Signal handlers are installed first, so that no signal is lost.
 fn serve<E: Error + Send + Sync + 'static>(
     settings: &Settings,
+    tls: &TlsContext,
     name: String,
     daemon: impl AsyncFnOnce(Shutdown) -> Result<(), E>,
 ) -> Result<(), Failure> {
@@ -208,8 +208,6 @@ fn serve<E: Error + Send + Sync + 'static>(
         return Ok(());
     }
     let kind = settings.kind;
-    let component = ComponentKind::from_str_name(&format!("COMPONENT_KIND_{}", kind.to_uppercase()));
-    telemetry::logs::report_changes_to(settings.mdms(), component.unwrap_or_default(), name.clone());
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_name(kind)
         .enable_all()
@@ -218,7 +216,14 @@ fn serve<E: Error + Send + Sync + 'static>(
     let outcome = runtime.block_on(async {
         let shutdown = shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;
         tokio::spawn(notify::run(shutdown.clone()));
-        pflex_credentials::maintain(kind, name, settings.mdms(), settings.data_dir().as_deref(), settings.tls.as_ref());
+        pflex_credentials::maintain(
+            kind,
+            name,
+            settings.mdms(),
+            settings.data_dir().as_deref(),
+            settings.tls.as_ref(),
+            tls,
+        );
         daemon(shutdown).await.map_err(|error| ended(kind, &error))
     });
     // A thread stuck in disk IO must not keep the process from exiting.

@@ -12,7 +12,7 @@ use std::{
 
 use pflex_common::{
     input::config_value,
-    net::{Endpoint, data::DataPlane},
+    net::{Endpoint, identity::DataPlane},
 };
 pub(super) use pflex_credentials::TLS_CERTIFICATES;
 use pflex_credentials::{DATA_PLANE, TLS_MODE, TRUST_LOOPBACK, Tls, TlsKeys};

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::display::state_label;
+use pflex_common::{display::state_label, net::TlsContext};
 use pflex_proto::pb::{
     Access, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest, CreateSdcRequest,
     CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, SdsRow, SdsStats, SetAccessRequest,
@@ -154,7 +154,11 @@ impl Waiting<'_> {
 
     /// Waits until each newly started process serves, and returns the devices they opened. Until then the MDM's view of
     /// a process may describe its previous incarnation.
-    pub(super) async fn until_answering(&mut self, started: &[Process]) -> Result<Vec<Opened>, Failure> {
+    pub(super) async fn until_answering(
+        &mut self,
+        started: &[Process],
+        tls: &TlsContext,
+    ) -> Result<Vec<Opened>, Failure> {
         let mut all = Vec::new();
         for process in started {
             let endpoint = match process.kind {
@@ -164,8 +168,8 @@ impl Waiting<'_> {
             loop {
                 self.children.check(self.layout)?;
                 let opened = match process.kind {
-                    Kind::Sds => opened_by(probe::server(endpoint.clone(), ONE_LOOK).await),
-                    Kind::Mdm | Kind::Sdc | Kind::Mgmt => match probe::client(endpoint.clone(), ONE_LOOK).await {
+                    Kind::Sds => opened_by(probe::server(endpoint.clone(), ONE_LOOK, tls).await),
+                    Kind::Mdm | Kind::Sdc | Kind::Mgmt => match probe::client(endpoint.clone(), ONE_LOOK, tls).await {
                         Answer::Serves(_) => Some(Vec::new()),
                         Answer::Nobody | Answer::Silent | Answer::Unreachable => None,
                     },

@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_common::net::TlsContext;
 use pflex_proto::pb::ClusterStatus;
 use uuid::Uuid;
 
@@ -211,7 +212,8 @@ impl Up {
         if !to_start.is_empty() {
             check_space(&layout)?;
         }
-        let session = Session::new(layout.mdm_members(plan.counts.mdm), DEFAULT_TIMEOUT, trace);
+        let session =
+            Session::new(layout.mdm_members(plan.counts.mdm), DEFAULT_TIMEOUT, trace, &TlsContext::plaintext());
         let patience = options.timeout.unwrap_or(PATIENCE);
         let children = Children::default();
         Ok(Self { layout, plan, marker, fresh, founded: false, to_start, lost, children, session, patience })
@@ -261,7 +263,8 @@ impl Up {
         let clients = self.names(Kind::Sdc);
         // The MDM's view of just-started processes may still describe their previous incarnation.
         let started = self.to_start.clone();
-        let opened = self.waiting(deadline).until_answering(&started).await?;
+        let tls = self.session.tls().clone();
+        let opened = self.waiting(deadline).until_answering(&started, &tls).await?;
         self.waiting(deadline).until_serving(&session, &servers, &opened).await?;
         if !complete {
             populate::create_pool(&session, counts.sds).await?;
@@ -408,7 +411,7 @@ impl Up {
             eprintln!("the current context is now {name} (was {before})");
         }
         // Environment variables override the context and may point to another cluster.
-        match Target::default().members() {
+        match Target::default().members(self.session.tls()) {
             Ok(chosen) if chosen.mdm.iter().any(|mdm| members.contains(mdm)) => {}
             Ok(_) | Err(_) => {
                 eprintln!("warning: PFLEX_MDM or PFLEX_CONTEXT is set, so commands go to another cluster")

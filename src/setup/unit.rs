@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::net::{Endpoint, fetch_page, identity};
+use pflex_common::net::{Endpoint, TlsContext, fetch_page};
 
 use super::Account;
 use crate::{
@@ -34,12 +34,13 @@ pub(super) fn start(role: Role, settings: &Settings, patience: Duration) -> Resu
     let Some((_, endpoint)) = settings.listener("api").or_else(|| settings.listener("management")) else {
         return Ok(());
     };
+    let tls = TlsContext::plaintext();
     if let Some(dir) = settings.tls_dir() {
-        identity::trust(dir).map_err(|error| failed(Exit::Failed, &error.to_string()))?;
+        tls.trust_ca(dir).map_err(|error| failed(Exit::Failed, &error.to_string()))?;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
-    while !runtime.block_on(is_well(&endpoint.on_this_host())) {
+    while !runtime.block_on(is_well(&endpoint.on_this_host(), &tls)) {
         systemctl(&["is-active", &unit]).map_err(|_| failed(Exit::Failed, "the daemon exited"))?;
         if started.elapsed() > patience {
             return Err(failed(
@@ -83,8 +84,8 @@ fn requirement(path: &Path) -> String {
     format!("RequiresMountsFor=\"{quoted}\"\n")
 }
 
-async fn is_well(endpoint: &Endpoint) -> bool {
-    matches!(tokio::time::timeout(ONE_PROBE, fetch_page(endpoint, "/health")).await, Ok(Ok((200, _))))
+async fn is_well(endpoint: &Endpoint, tls: &TlsContext) -> bool {
+    matches!(tokio::time::timeout(ONE_PROBE, fetch_page(endpoint, "/health", tls)).await, Ok(Ok((200, _))))
 }
 
 pub(super) fn systemctl(words: &[&str]) -> Result<(), String> {

@@ -2,7 +2,7 @@
 
 use pflex_common::{
     mdm::{MdmClient, Patience},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
     ids::ClusterId,
@@ -28,7 +28,8 @@ impl Spy {
     pub(crate) fn register(cluster: &Cluster) -> Self {
         cluster.expect(0, "sds add spy --domain default");
         let runtime = tokio::runtime::Runtime::new().expect("threads");
-        let client = MdmClient::new("spy", vec![Endpoint::new("127.0.0.1", cluster.at(8001).port())]);
+        let client =
+            MdmClient::new("spy", vec![Endpoint::new("127.0.0.1", cluster.at(8001).port())], &TlsContext::plaintext());
         let process = vec![0x5e; 16];
         let request = RegisterRequest {
             kind: ComponentKind::Sds.into(),

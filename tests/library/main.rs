@@ -5,6 +5,7 @@
 
 #[path = "../kit/mod.rs"]
 mod kit;
+mod several_clients;
 mod ublk;
 
 use std::{

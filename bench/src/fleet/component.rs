@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context as _;
 use pflex_common::{
     mdm::{MdmClient, Patience},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::pb::{
     self, Access, Addresses, Beat, ComponentKind, CreateSdcRequest, CreateSdsRequest, CreateVolumeRequest, DeviceBeat,
@@ -66,7 +66,7 @@ impl Component {
     ) -> anyhow::Result<Self> {
         let noun = if kind == ComponentKind::Sds { "sds" } else { "sdc" };
         let name = format!("bench-{noun}-{n}");
-        let client = MdmClient::new(name.clone(), at);
+        let client = MdmClient::new(name.clone(), at, &TlsContext::plaintext());
         let process = Uuid::new_v4().as_bytes().to_vec();
         let (c, p) = (client.clone(), ARRIVAL);
         if kind == ComponentKind::Sds {

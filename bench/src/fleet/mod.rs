@@ -19,7 +19,7 @@ use std::{
 use anyhow::Context as _;
 use pflex_common::{
     mdm::{MdmClient, Patience},
-    net::{Endpoint, listen},
+    net::{Endpoint, TlsContext, listen},
 };
 use pflex_proto::pb::ComponentKind;
 use serde_json::{Value, json};
@@ -103,7 +103,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     let (did, used, wall) = (counts.since(&before), processor_times(&args.pids)?, begin.elapsed());
     let cores: Vec<f64> = used.iter().zip(&used_before).map(|(now, then)| (now - then) / wall.as_secs_f64()).collect();
     let same_leader = streams.term() == term;
-    let client = MdmClient::new("bench-fleet", at);
+    let client = MdmClient::new("bench-fleet", at, &TlsContext::plaintext());
     let hows = (0..args.transfers).map(|_| How::Transfer).chain((0..args.kills).map(|_| How::Kill));
     let mut changes = Vec::new();
     for how in hows {

@@ -304,8 +304,9 @@ mod tests {
         }
         // The other two keep their ports and never answer.
         let server = tonic::transport::Server::builder().add_service(pb::map_server::MapServer::new(Restarted));
-        let serving = tokio::spawn(server.serve_with_incoming(net::incoming(listeners.remove(0))));
-        let client = MdmClient::new("test", members);
+        let serving =
+            tokio::spawn(server.serve_with_incoming(net::incoming(listeners.remove(0), &net::TlsContext::plaintext())));
+        let client = MdmClient::new("test", members, &net::TlsContext::plaintext());
         let mut map = watch_from(Some(at_ten()), client, ComponentKind::Sdc, 1, Shutdown::new());
         let caught_up = map.wait_for(|map| map.as_ref().is_some_and(|map| map.revision == Revision(20)));
         assert!(tokio::time::timeout(Duration::from_secs(60), caught_up).await.is_ok(), "the map stands still");

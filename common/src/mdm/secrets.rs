@@ -17,10 +17,7 @@ use tonic::{
     transport::{self, Channel},
 };
 
-use crate::net::{
-    Endpoint,
-    identity::{self, Encryption},
-};
+use crate::net::{Endpoint, TlsContext, identity::Encryption};
 
 /// Every release answers this method without a login, on leaders and followers alike.
 const PROBE: &str = "/pflex.v1.Cluster/Identify";
@@ -33,15 +30,18 @@ const SECRET_BODIES: [&str; 2] = ["/pflex.v1.Users/", "/pflex.v1.Joining/Join"];
 #[derive(Clone, Debug)]
 pub struct SecretGuard {
     channel: Channel,
-    /// Whether requests now cross the network in plain text.
-    is_exposed: fn() -> bool,
+    /// The channel's context; `None` for a local MDM, whose requests never cross the network.
+    remote: Option<TlsContext>,
 }
 
 impl SecretGuard {
-    pub(super) fn new(channel: Channel, endpoint: &Endpoint) -> Self {
-        let is_exposed: fn() -> bool =
-            if endpoint.is_local() { || false } else { || identity::encryption() < Some(Encryption::Use) };
-        Self { channel, is_exposed }
+    pub(super) fn new(channel: Channel, endpoint: &Endpoint, tls: &TlsContext) -> Self {
+        Self { channel, remote: (!endpoint.is_local()).then(|| tls.clone()) }
+    }
+
+    /// Whether requests now cross the network in plain text.
+    fn is_exposed(&self) -> bool {
+        self.remote.as_ref().is_some_and(|tls| tls.encryption() < Some(Encryption::Use))
     }
 }
 
@@ -55,7 +55,7 @@ impl Service<http::Request<Body>> for SecretGuard {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        if !(has_secret(&request) && (self.is_exposed)()) {
+        if !(has_secret(&request) && self.is_exposed()) {
             return Box::pin(self.channel.call(request));
         }
         let (probed, mut channel) = (self.channel.call(probe()), self.channel.clone());
@@ -123,13 +123,14 @@ mod tests {
 
     /// The paths that reach an MDM when one request is sent to it in plain text.
     async fn received(requires_tls: bool, path: &str, token: Option<&str>) -> Vec<String> {
+        let tls = TlsContext::plaintext();
         let listener = net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
-        let channel = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port()).channel();
+        let channel = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port()).channel(&tls);
         let mdm = Mdm { requires_tls, seen: Arc::default() };
-        tokio::spawn(transport::Server::builder().serve_with_incoming(mdm.clone(), net::incoming(listener)));
+        tokio::spawn(transport::Server::builder().serve_with_incoming(mdm.clone(), net::incoming(listener, &tls)));
         let mut request = http::Request::post(path).body(Body::empty()).unwrap();
         request.headers_mut().extend(token.map(|token| (http::header::AUTHORIZATION, token.parse().unwrap())));
-        let mut guard = SecretGuard { channel, is_exposed: || true };
+        let mut guard = SecretGuard { channel, remote: Some(tls) };
         poll_fn(|context| guard.poll_ready(context)).await.unwrap();
         let answer = guard.call(request).await.unwrap();
         assert_eq!(Status::from_header_map(answer.headers()).is_some(), requires_tls);

@@ -1,7 +1,7 @@
 //! Derives a process's listen and advertised addresses. They can differ, since a wildcard can be bound but not
 //! advertised. Pure.
 
-use super::Endpoint;
+use super::endpoint::Endpoint;
 
 /// A port of a process.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -7,7 +7,7 @@
 use std::{
     io,
     pin::Pin,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, ready},
 };
 
@@ -16,15 +16,13 @@ use rustls::{AlertDescription, CertificateError, pki_types::UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::codegen::{BoxFuture, Service, http::Uri};
 
-use super::Endpoint;
+use super::endpoint::Endpoint;
 use crate::clock::{rfc3339, wall_ms};
 
 /// Addresses whose problem is kept. A few explain an outage; the oldest entry goes first.
 const MAX_PROBLEMS: usize = 256;
 const RENEWAL: &str =
     "a running process renews a certificate of the cluster's CA by itself; one of your own CA must be replaced";
-
-static PROBLEMS: Mutex<Vec<CertificateProblem>> = Mutex::new(Vec::new());
 
 /// A connection that failed because one end rejected the other's certificate.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -36,12 +34,6 @@ pub struct CertificateProblem {
 }
 
 impl CertificateProblem {
-    /// The problem of this process's latest connection to the first of `addresses` that has one.
-    pub fn among(addresses: &[Endpoint]) -> Option<Self> {
-        let problems = problems();
-        addresses.iter().find_map(|address| problems.iter().find(|problem| problem.address == *address)).cloned()
-    }
-
     /// Returns `None` if `error` is not about a certificate.
     fn of(address: &Endpoint, error: &io::Error, now_ms: u64) -> Option<Self> {
         let (cause, remedy) = match error.get_ref()?.downcast_ref::<rustls::Error>()? {
@@ -110,21 +102,33 @@ fn minute(ms: u64) -> String {
     format!("{} UTC", time.rsplit_once(':').map_or(&*time, |(minute, _)| minute).replace('T', " "))
 }
 
-fn problems() -> MutexGuard<'static, Vec<CertificateProblem>> {
-    PROBLEMS.lock().unwrap_or_else(PoisonError::into_inner)
-}
+/// The latest problem with each address. Clones share the list.
+#[derive(Clone, Default)]
+pub(super) struct ProblemLog(Arc<Mutex<Vec<CertificateProblem>>>);
 
-fn record(address: &Endpoint, problem: Option<CertificateProblem>) {
-    let mut problems = problems();
-    let before = problems.iter().position(|known| known.address == *address).map(|at| problems.remove(at));
-    let Some(problem) = problem else { return };
-    if problems.len() == MAX_PROBLEMS {
-        problems.remove(0);
+impl ProblemLog {
+    /// Returns the problem of the first of `addresses` that has one.
+    pub(super) fn among(&self, addresses: &[Endpoint]) -> Option<CertificateProblem> {
+        let problems = self.lock();
+        addresses.iter().find_map(|address| problems.iter().find(|problem| problem.address == *address)).cloned()
     }
-    problems.push(problem.clone());
-    drop(problems);
-    if before.as_ref() != Some(&problem) {
-        tracing::warn!("cannot connect: {problem}");
+
+    fn record(&self, address: &Endpoint, problem: Option<CertificateProblem>) {
+        let mut problems = self.lock();
+        let before = problems.iter().position(|known| known.address == *address).map(|at| problems.remove(at));
+        let Some(problem) = problem else { return };
+        if problems.len() == MAX_PROBLEMS {
+            problems.remove(0);
+        }
+        problems.push(problem.clone());
+        drop(problems);
+        if before.as_ref() != Some(&problem) {
+            tracing::warn!("cannot connect: {problem}");
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<CertificateProblem>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -133,6 +137,7 @@ fn record(address: &Endpoint, problem: Option<CertificateProblem>) {
 pub(super) struct Observed<C> {
     pub(super) connector: C,
     pub(super) address: Endpoint,
+    pub(super) problems: ProblemLog,
 }
 
 impl<C, S> Service<Uri> for Observed<C>
@@ -149,14 +154,15 @@ where
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, address) = (self.connector.call(uri), self.address.clone());
+        let (connecting, address, problems) = (self.connector.call(uri), self.address.clone(), self.problems.clone());
         Box::pin(async move {
             match connecting.await {
-                Ok(stream) => {
-                    Ok(TokioIo::new(ObservedStream { stream: stream.into_inner(), unconfirmed: Some(address) }))
-                }
+                Ok(stream) => Ok(TokioIo::new(ObservedStream {
+                    stream: stream.into_inner(),
+                    unconfirmed: Some((address, problems)),
+                })),
                 Err(error) => {
-                    record(&address, CertificateProblem::of(&address, &error, wall_ms()));
+                    problems.record(&address, CertificateProblem::of(&address, &error, wall_ms()));
                     Err(error)
                 }
             }
@@ -167,17 +173,17 @@ where
 /// A connection whose first read shows whether the peer accepted this process's certificate.
 pub(super) struct ObservedStream<S> {
     stream: S,
-    /// The peer's address, until the first read has completed.
-    unconfirmed: Option<Endpoint>,
+    /// The peer's address and where to record the outcome, until the first read has completed.
+    unconfirmed: Option<(Endpoint, ProblemLog)>,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, into));
-        if let Some(address) = self.unconfirmed.take() {
+        if let Some((address, problems)) = self.unconfirmed.take() {
             match read.as_ref().map_err(|error| CertificateProblem::of(&address, error, wall_ms())) {
-                Ok(()) => record(&address, None),
-                Err(Some(problem)) => record(&address, Some(problem)),
+                Ok(()) => problems.record(&address, None),
+                Err(Some(problem)) => problems.record(&address, Some(problem)),
                 // A reset can overtake the peer's alert, so it proves nothing.
                 Err(None) => {}
             }
@@ -252,11 +258,12 @@ mod tests {
     #[test]
     fn a_problem_is_kept_for_its_address_until_it_is_cleared() {
         let addresses = [Endpoint::new("good.test", 1), Endpoint::new("bad.test", 1)];
+        let problems = ProblemLog::default();
         let unknown_ca = problem(&addresses[1], CertificateError::UnknownIssuer);
-        record(&addresses[1], unknown_ca.clone());
-        assert_eq!(CertificateProblem::among(&addresses), unknown_ca);
-        assert_eq!(CertificateProblem::among(&addresses[..1]), None);
-        record(&addresses[1], None);
-        assert_eq!(CertificateProblem::among(&addresses), None);
+        problems.record(&addresses[1], unknown_ca.clone());
+        assert_eq!(problems.among(&addresses), unknown_ca);
+        assert_eq!(problems.among(&addresses[..1]), None);
+        problems.record(&addresses[1], None);
+        assert_eq!(problems.among(&addresses), None);
     }
 }

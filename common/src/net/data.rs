@@ -1,15 +1,9 @@
-//! Data-plane connections: plaintext within a host, TLS between hosts whose processes have an [`identity`].
+//! Data-plane connections: plaintext within a host, TLS between hosts whose [`TlsContext`]s have certificates.
 //!
 //! An SDS reads the handshake on one thread and serves the connection on another, which has its own reactor.
 //! [`Leaving`] moves a connection between reactors.
 
-use std::{
-    io,
-    net::IpAddr,
-    str::FromStr,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use pflex_proto::ids::SdsId;
 use rustls::crypto::{
@@ -27,12 +21,11 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    ConnectError, Endpoint, connect_data,
+    endpoint::{ConnectError, Endpoint, connect_data, server_name, tune_data},
     guard::TLS_HANDSHAKE,
-    identity, integrity,
-    plain::{Carries, Plain},
-    secured::server_name,
-    tune_data,
+    identity::{DataPlane, TlsContext},
+    integrity,
+    plain::{Carries, Plain, Term},
 };
 use crate::certificate::Member;
 
@@ -59,56 +52,6 @@ pub type DataReader = Either<Plain<OwnedReadHalf>, ReadHalf<Encrypted>>;
 /// The write half of a connection.
 pub type DataWriter = Either<OwnedWriteHalf, WriteHalf<Encrypted>>;
 
-/// Whether blocks are encrypted on their way between hosts.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum DataPlane {
-    /// TLS if the process has a certificate from the built-in CA, which builds without data-plane TLS never have.
-    #[default]
-    Auto,
-    /// TLS, with externally issued certificates too.
-    Tls,
-    /// Like [`Tls`](Self::Tls), but authenticated without encryption: see [`integrity`]. Peers without that suite get
-    /// full TLS.
-    Integrity,
-    /// No TLS. Each request is still signed.
-    Plain,
-}
-
-impl FromStr for DataPlane {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "auto" => Ok(Self::Auto),
-            "tls" => Ok(Self::Tls),
-            "integrity" => Ok(Self::Integrity),
-            "plain" => Ok(Self::Plain),
-            other => Err(format!("`{other}` is none of auto, tls, integrity, plain")),
-        }
-    }
-}
-
-static CHOSEN: OnceLock<DataPlane> = OnceLock::new();
-
-/// Sets the process-wide data-plane mode. Call before opening any port.
-pub fn choose(plane: DataPlane) {
-    // Only the first call counts: a later one could not affect existing connections.
-    let _ = CHOSEN.set(plane);
-}
-
-fn chosen() -> DataPlane {
-    CHOSEN.get().copied().unwrap_or_default()
-}
-
-/// Returns whether data connections to and from other hosts should use TLS.
-pub(super) fn is_secured() -> bool {
-    match chosen() {
-        DataPlane::Auto => identity::own().is_some(),
-        DataPlane::Tls | DataPlane::Integrity => true,
-        DataPlane::Plain => false,
-    }
-}
-
 /// Returns the data-plane cipher suites in order of preference; the client's order decides.
 fn provider(plane: DataPlane) -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
@@ -124,11 +67,12 @@ fn provider(plane: DataPlane) -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// [`ConnectError`], including on timeout or if the certificate names a different server.
-pub async fn dial_data(address: &Endpoint, server: SdsId) -> Result<DataStream, ConnectError> {
+pub async fn dial_data(address: &Endpoint, server: SdsId, tls: &TlsContext) -> Result<DataStream, ConnectError> {
     let stream = connect_data(address).await?;
-    let is_secured = is_secured() && super::peer::needs_tls(address);
-    let Some(mut config) = is_secured.then(|| identity::client_config_to(server, provider(chosen()))).flatten() else {
-        return Ok(plain(stream));
+    let is_secured = tls.secures_data() && tls.needs_tls(address);
+    let Some(mut config) = is_secured.then(|| tls.data_client_config(server, provider(tls.data_plane()))).flatten()
+    else {
+        return Ok(plain(stream, tls));
     };
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     let secured = async { TlsConnector::from(Arc::new(config)).connect(server_name(address)?, socket(stream)).await };
@@ -143,29 +87,29 @@ pub async fn dial_data(address: &Endpoint, server: SdsId) -> Result<DataStream, 
 /// # Errors
 /// On a socket error; if a TLS client presents no cluster certificate; or if TLS is required and a plaintext client is
 /// not [a trusted local user](super::Peer::is_our_own).
-pub async fn accept_data(stream: TcpStream) -> io::Result<DataStream> {
+pub async fn accept_data(stream: TcpStream, tls: &TlsContext) -> io::Result<DataStream> {
     tune_data(&stream)?;
-    let Some(mut config) = identity::server_config(provider(chosen())) else { return Ok(plain(stream)) };
+    let Some(mut config) = tls.data_server_config(provider(tls.data_plane())) else { return Ok(plain(stream, tls)) };
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 {
         // A port probe: the client closed without sending anything.
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     if first[0] != TLS_HANDSHAKE {
-        let peer = super::Peer::new(Some(stream.peer_addr()?), stream.local_addr().ok());
-        if identity::is_required() && is_secured() && !peer.is_our_own() {
+        let peer = tls.peer(stream.peer_addr()?, stream.local_addr().ok());
+        if tls.is_required() && tls.secures_data() && !peer.is_our_own() {
             let why = "it speaks plain text from another host or as an untrusted local user, and data is encrypted between hosts";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
-        return Ok(plain(stream));
+        return Ok(plain(stream, tls));
     }
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     let secured = TlsAcceptor::from(Arc::new(config)).accept(socket(stream)).await?;
     Ok(encrypted(secured.into()))
 }
 
-fn plain(stream: TcpStream) -> DataStream {
-    Either::Left(Plain::new(stream, Carries::Blocks))
+fn plain(stream: TcpStream, tls: &TlsContext) -> DataStream {
+    Either::Left(tls.track_plaintext(stream, Carries::Blocks))
 }
 
 fn socket(stream: TcpStream) -> Socket {
@@ -219,6 +163,8 @@ pub fn split(stream: DataStream) -> (DataReader, DataWriter) {
 pub struct Leaving {
     socket: std::net::TcpStream,
     tls: Option<Encrypted>,
+    /// A plaintext connection stays in its context's registry while it moves.
+    term: Option<Term>,
 }
 
 impl Leaving {
@@ -228,9 +174,12 @@ impl Leaving {
     /// The socket's.
     pub fn new(stream: DataStream) -> io::Result<Self> {
         match stream {
-            Either::Left(stream) => Ok(Self { socket: stream.into_inner().into_std()?, tls: None }),
+            Either::Left(stream) => {
+                let (stream, term) = stream.into_parts();
+                Ok(Self { socket: stream.into_std()?, tls: None, term })
+            }
             Either::Right(mut tls) => match std::mem::replace(socket_of(&mut tls), Either::Right(empty())) {
-                Either::Left(stream) => Ok(Self { socket: stream.into_std()?, tls: Some(tls) }),
+                Either::Left(stream) => Ok(Self { socket: stream.into_std()?, tls: Some(tls), term: None }),
                 Either::Right(_) => Err(io::ErrorKind::NotConnected.into()),
             },
         }
@@ -242,16 +191,16 @@ impl Leaving {
     /// The socket's.
     pub fn join(self) -> io::Result<DataStream> {
         let stream = TcpStream::from_std(self.socket)?;
-        let Some(mut tls) = self.tls else { return Ok(plain(stream)) };
+        let Some(mut tls) = self.tls else { return Ok(Either::Left(Plain::new(stream, self.term))) };
         *socket_of(&mut tls) = Either::Left(stream);
         Ok(Either::Right(tls))
     }
 }
 
-/// Wraps a plaintext socket that is not registered with a reactor.
+/// Wraps a local plaintext socket that is not registered with a reactor. No TLS migration closes it.
 impl From<std::net::TcpStream> for Leaving {
     fn from(socket: std::net::TcpStream) -> Self {
-        Self { socket, tls: None }
+        Self { socket, tls: None, term: None }
     }
 }
 

@@ -9,19 +9,19 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
-use tonic::transport::{self, Channel};
+use tonic::transport;
 
 use self::resolver::{Resolved, Resolver};
-use super::{Expected, identity, secured};
 
 /// A connect that takes longer has failed; loopback and LAN answer in a millisecond.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// HTTP/2 pings find a peer that vanished without a FIN.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before also trying a name's next address (RFC 8305 recommends 250 ms).
+const NEXT_ADDRESS: Duration = Duration::from_millis(250);
 
 /// What `/etc/hosts` calls the loopback addresses.
 const LOCAL_NAMES: [&str; 4] = ["localhost", "localhost.localdomain", "ip6-localhost", "ip6-loopback"];
@@ -143,7 +143,7 @@ impl Endpoint {
         }
         let Resolved { mut addresses, is_stale } = resolver.resolve(&self.host).await?;
         addresses.iter_mut().for_each(|address| address.set_port(self.port));
-        secured::connect(addresses.into_iter()).await.map_err(|error| {
+        connect_any(addresses.into_iter()).await.map_err(|error| {
             // A refusal counts towards a proof of death (S8), but the process may have moved to another address.
             if is_stale {
                 io::Error::other(format!("{error}, at the last known address of {}", self.host))
@@ -164,35 +164,43 @@ impl Endpoint {
         self.to_string().parse().ok()
     }
 
-    /// A gRPC channel to any process of the cluster, that connects at first use and again after each loss.
-    pub fn channel(&self) -> Channel {
-        self.channel_to(Expected::ANYONE)
-    }
-
-    /// Like [`Endpoint::channel`], but the server's certificate must match `expected`.
-    ///
-    /// # Panics
-    /// Never: what parsed as an endpoint is a valid authority.
-    pub fn channel_to(&self, expected: Expected) -> Channel {
-        let endpoint = self.http().unwrap_or_else(|error| {
-            tracing::error!(endpoint = %self, %error, "this is no address for gRPC");
-            transport::Endpoint::from_static("http://0.0.0.0:0")
-        });
-        let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .tcp_nodelay(true);
-        identity::connect_lazy(&endpoint, self, expected)
-    }
-
-    /// Converts to a tonic endpoint. [`identity::connect_lazy`] decides whether to use TLS.
+    /// Converts to a tonic endpoint. [`connect_lazy`](super::connect_lazy) decides whether to use TLS.
     ///
     /// # Errors
     /// When a gRPC request cannot name the address.
     pub fn http(&self) -> Result<transport::Endpoint, transport::Error> {
         transport::Endpoint::from_shared(format!("http://{self}"))
     }
+}
+
+/// Connects to the first address that responds. Attempts are staggered and overlap, since some addresses of a name may
+/// be unreachable.
+async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+    let (mut addresses, mut trying) = (addresses.fuse().peekable(), FuturesUnordered::new());
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    loop {
+        if let Some(address) = addresses.next() {
+            trying.push(TcpStream::connect(address));
+        }
+        let has_more = addresses.peek().is_some();
+        tokio::select! {
+            tried = trying.next() => match tried {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(error)) => last = error,
+                None => return Err(last),
+            },
+            () = tokio::time::sleep(NEXT_ADDRESS), if has_more => {}
+        }
+    }
+}
+
+/// Returns the name to verify in a certificate that carries no cluster identity.
+///
+/// # Errors
+/// When no certificate can name this address.
+pub fn server_name(address: &Endpoint) -> io::Result<ServerName<'static>> {
+    let host = address.host().trim_start_matches('[').trim_end_matches(']');
+    ServerName::try_from(host.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
 }
 
 /// TCP keepalive idle time and probe interval of data-plane connections.
@@ -231,6 +239,8 @@ pub async fn connect_data(endpoint: &Endpoint) -> Result<TcpStream, ConnectError
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpListener;
+
     use super::*;
 
     #[test]
@@ -258,7 +268,7 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_listening_is_a_refusal() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
         drop(listener);
         assert!(connect_data(&endpoint).await.unwrap_err().refused());
@@ -269,7 +279,7 @@ mod tests {
         let answer = std::sync::Mutex::new(Some(vec![SocketAddr::from(([127, 0, 0, 1], 0))]));
         let resolver =
             Resolver::new(move |_| answer.lock().unwrap().take().ok_or_else(|| io::Error::other("DNS is down")));
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new("node1", listener.local_addr().unwrap().port());
         while !resolver.resolve("node1").await.unwrap().is_stale {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -278,5 +288,23 @@ mod tests {
         drop(listener);
         let source = endpoint.connect_with(&resolver).await.unwrap_err();
         assert!(!ConnectError { endpoint, source }.refused());
+    }
+
+    #[tokio::test]
+    async fn one_address_that_answers_is_enough() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (good, closed) = (listener.local_addr().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let refuses = closed.local_addr().unwrap();
+        drop(closed);
+        // With a full accept queue, the kernel ignores the next connection attempt.
+        let deaf = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        deaf.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        deaf.listen(0).unwrap();
+        let silent = deaf.local_addr().unwrap().as_socket().unwrap();
+        let _fills = std::net::TcpStream::connect(silent).unwrap();
+        let connected = connect_any([refuses, silent, good].into_iter()).await.unwrap();
+        assert_eq!(connected.peer_addr().unwrap(), good);
+        assert_eq!(connect_any([refuses].into_iter()).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(connect_any([].into_iter()).await.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

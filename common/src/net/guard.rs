@@ -4,7 +4,7 @@
 //! that the client tries another member instead of waiting in the accept queue. A connection that does not send the
 //! HTTP/2 preface and settings in time is closed, because keepalive pings cannot detect a dead peer before then.
 //!
-//! The first byte identifies TLS, which every port accepts once the process has an [`identity`]. The first three bytes
+//! The first byte identifies TLS, which every port accepts once its [`TlsContext`] has a certificate. The first three bytes
 //! identify HTTP/1 clients, to which a listener may serve [`Pages`].
 
 use std::{
@@ -27,7 +27,8 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::{codegen::tokio_stream, transport::server::Connected};
 
 use super::{
-    Peer, identity,
+    identity::TlsContext,
+    peer::Peer,
     plain::{Carries, Term},
     slots::{Slot, Slots},
 };
@@ -66,6 +67,7 @@ impl ConnectionLimits {
 #[derive(Debug)]
 pub struct Incoming {
     listener: TcpListener,
+    tls: TlsContext,
     limits: ConnectionLimits,
     slots: Slots,
     pause: Option<Pin<Box<Sleep>>>,
@@ -111,10 +113,11 @@ impl std::fmt::Debug for Refused {
 }
 
 impl Incoming {
-    pub(super) fn new(listener: TcpListener, limits: ConnectionLimits) -> Self {
+    pub(super) fn new(listener: TcpListener, limits: ConnectionLimits, tls: &TlsContext) -> Self {
         let undecided = JoinSet::new();
         Self {
             listener,
+            tls: tls.clone(),
             limits,
             slots: Slots::new(limits.connections),
             pause: None,
@@ -159,10 +162,10 @@ impl Incoming {
         Self { https: Some(https), ..self }
     }
 
-    /// The TLS of the process's identity. A web server takes at most its certificate: the cluster's configuration would refuse
+    /// The context's TLS acceptor. A web server takes at most its certificate: the cluster's configuration would refuse
     /// TLS 1.2, make browsers prompt for a client certificate, and offer HTTP/2.
     fn acceptor(&self) -> Option<TlsAcceptor> {
-        let cluster = identity::acceptor()?;
+        let cluster = self.tls.acceptor()?;
         let Some(https) = &self.https else { return Some(cluster) };
         let mut config = ServerConfig::clone(&https.config);
         if https.prefer_cluster_certificate {
@@ -180,8 +183,8 @@ impl Incoming {
         // Only latency suffers without it.
         drop(stream.set_nodelay(true));
         let due = Box::pin(tokio::time::sleep(self.limits.greeting));
-        let (term, peer) = (Term::of(Some(peer), Carries::Requests), Peer::new(Some(peer), stream.local_addr().ok()));
-        let peer = peer.with_ticket(slot.ticket());
+        let term = self.tls.register_plaintext(Some(peer), Carries::Requests);
+        let peer = self.tls.peer(peer, stream.local_addr().ok()).with_ticket(slot.ticket());
         let (stream, greeting) = (Stream::Plain(stream), Some((due, GREETING_BYTES)));
         Some(Guarded { stream, term, peer, greeting, unread: Vec::new(), slot })
     }
@@ -190,7 +193,7 @@ impl Incoming {
         // Where TLS is required, another user may still show a certificate; `decide` checks that.
         self.is_secured.as_ref().is_some_and(|IsSecured(is_secured)| {
             let is_local = peer.address().is_some_and(|address| address.is_loopback());
-            is_local && !identity::is_required() && !peer.is_local_owner() && is_secured()
+            is_local && !self.tls.is_required() && !peer.is_local_owner() && is_secured()
         })
     }
 }
@@ -223,15 +226,17 @@ impl tokio_stream::Stream for Incoming {
                     }
                     let (acceptor, pages, evicted) = (self.acceptor(), self.pages.clone(), guarded.slot.ended());
                     if let Some(Https { config, .. }) = self.https.clone().filter(|_| acceptor.is_none()) {
-                        let secured = tokio::time::timeout(self.limits.greeting, guarded.secured_if_asked(config));
+                        let secured = guarded.secured_if_asked(config, self.tls.clone());
+                        let secured = tokio::time::timeout(self.limits.greeting, secured);
                         self.undecided.spawn(unless(evicted, async { secured.await.ok()? }));
                         continue;
                     }
                     if acceptor.is_none() && pages.is_none() {
                         return Poll::Ready(Some(Ok(guarded)));
                     }
-                    let refused = self.refused.clone();
-                    let decided = decide(guarded, acceptor, self.limits.greeting, self.cluster_only, refused, pages);
+                    let (tls, refused) = (self.tls.clone(), self.refused.clone());
+                    let decided =
+                        decide(guarded, tls, acceptor, self.limits.greeting, self.cluster_only, refused, pages);
                     self.undecided.spawn(unless(evicted, decided));
                 }
                 Err(error) => {
@@ -255,6 +260,7 @@ async fn unless(evicted: impl Future<Output = ()>, decided: impl Future<Output =
 /// served here or closed.
 async fn decide(
     guarded: Guarded,
+    tls: TlsContext,
     acceptor: Option<TlsAcceptor>,
     greeting: Duration,
     cluster_only: bool,
@@ -264,8 +270,8 @@ async fn decide(
     let guarded = match acceptor {
         Some(acceptor) => {
             let peer = guarded.peer.clone();
-            let secured = guarded.secured(&acceptor, greeting, refused.as_ref()).await?;
-            if cluster_only && identity::is_required() && !secured.peer.is_of_the_cluster() {
+            let secured = guarded.secured(&tls, &acceptor, greeting, refused.as_ref()).await?;
+            if cluster_only && tls.is_required() && !secured.peer.is_of_the_cluster() {
                 tracing::warn!(peer = ?peer.address(), "a connection was refused: it shows no certificate of the cluster");
                 return None;
             }
@@ -349,16 +355,26 @@ impl Guarded {
     }
 
     /// Makes the TLS handshake if the client begins one, and leaves any other connection as it is.
-    async fn secured_if_asked(self, config: Arc<ServerConfig>) -> Option<Self> {
+    async fn secured_if_asked(self, config: Arc<ServerConfig>, tls: TlsContext) -> Option<Self> {
         let mut first = [0];
         if let Stream::Plain(stream) = &self.stream {
             stream.peek(&mut first).await.ok()?;
         }
-        if first[0] == TLS_HANDSHAKE { self.secured(&config.into(), GREETING_TIME, None).await } else { Some(self) }
+        if first[0] == TLS_HANDSHAKE {
+            self.secured(&tls, &config.into(), GREETING_TIME, None).await
+        } else {
+            Some(self)
+        }
     }
 
     /// Makes the TLS handshake if the client begins one. Plain text from other hosts is refused once TLS is required.
-    async fn secured(self, acceptor: &TlsAcceptor, within: Duration, refused: Option<&Refused>) -> Option<Self> {
+    async fn secured(
+        self,
+        tls: &TlsContext,
+        acceptor: &TlsAcceptor,
+        within: Duration,
+        refused: Option<&Refused>,
+    ) -> Option<Self> {
         let Stream::Plain(stream) = self.stream else { return Some(self) };
         let (mut first, deadline) = ([0], tokio::time::Instant::now() + within);
         if timeout_at(deadline, stream.peek(&mut first)).await.ok()?.ok()? == 0 {
@@ -366,7 +382,7 @@ impl Guarded {
         }
         if first[0] != TLS_HANDSHAKE {
             // Even without loopback trust, so that local health probes work. Such a peer is then not authenticated.
-            if identity::is_required() && !self.peer.is_local_owner() {
+            if tls.is_required() && !self.peer.is_local_owner() {
                 if refused.is_some() {
                     // Keep the connection open so that the client receives the refusal.
                     let (stream, peer) = (Stream::Plain(stream), self.peer.in_the_open());
@@ -479,7 +495,7 @@ mod tests {
     async fn incoming(connections: usize, greeting: Duration) -> (Incoming, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        (Incoming::new(listener, ConnectionLimits { connections, greeting }), address)
+        (Incoming::new(listener, ConnectionLimits { connections, greeting }, &TlsContext::plaintext()), address)
     }
 
     async fn next(incoming: &mut Incoming) -> Guarded {

@@ -5,8 +5,9 @@ use std::io;
 use tokio::net::TcpListener;
 
 use super::{
-    Endpoint,
+    endpoint::Endpoint,
     guard::{ConnectionLimits, Incoming},
+    identity::TlsContext,
 };
 
 /// Connection limit of a control or management port, used only by operators, consoles, probes and the MDM.
@@ -51,13 +52,13 @@ pub async fn listen(plane: &'static str, endpoint: &Endpoint) -> Result<TcpListe
 }
 
 /// Wraps a listener for tonic's server, with the default limits of a low-traffic port.
-pub fn incoming(listener: TcpListener) -> Incoming {
-    incoming_within(listener, ConnectionLimits::of(FEW))
+pub fn incoming(listener: TcpListener, tls: &TlsContext) -> Incoming {
+    incoming_within(listener, ConnectionLimits::of(FEW), tls)
 }
 
 /// Wraps a listener for tonic's server, with the given limits.
-pub fn incoming_within(listener: TcpListener, limits: ConnectionLimits) -> Incoming {
-    Incoming::new(listener, limits)
+pub fn incoming_within(listener: TcpListener, limits: ConnectionLimits, tls: &TlsContext) -> Incoming {
+    Incoming::new(listener, limits, tls)
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! Every socket of every component is opened here, so that certificates, limits and fault injection have one place.
 //!
-//! Traffic between hosts uses TLS once the process has installed an [`identity`].
+//! Whatever listens or connects is given a [`TlsContext`]. Traffic between hosts uses TLS once that has certificates.
+//!
+//! The modules depend one way: addresses, peers and certificate checks know nothing of [`identity`], and listeners,
+//! channels and [`data`] connections are built on it.
 
 mod announced;
 mod certificate_problem;
@@ -15,16 +18,19 @@ mod peer;
 mod plain;
 mod secured;
 mod slots;
+#[cfg(test)]
+mod tests;
 mod trust;
 
 pub use announced::{Port, Written, ports};
 pub use certificate_problem::CertificateProblem;
-pub use endpoint::{ConnectError, Endpoint, ParseEndpointError, connect_data, tune_data};
+pub use endpoint::{ConnectError, Endpoint, ParseEndpointError, connect_data, server_name, tune_data};
 pub use guard::{ConnectionLimits, Guarded, Https, Incoming};
+pub use identity::TlsContext;
 pub use listen::{ListenError, incoming, incoming_within, listen};
 pub use page::fetch_page;
-pub use peer::{Peer, trust_loopback};
+pub use peer::Peer;
 pub use plain::Plain;
-pub use secured::server_name;
+pub use secured::connect_lazy;
 pub use slots::{Slot, Slots};
 pub use trust::Expected;

@@ -8,7 +8,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 
-use super::{Endpoint, identity, server_name};
+use super::{
+    endpoint::{Endpoint, server_name},
+    identity::TlsContext,
+    trust::Expected,
+};
 
 /// The metrics of a process with thousands of volumes fit.
 const MOST_BYTES: u64 = 16 << 20;
@@ -19,11 +23,13 @@ const MOST_HEADERS: usize = 32;
 ///
 /// # Errors
 /// When the process cannot be reached, or does not answer with HTTP.
-pub async fn fetch_page(endpoint: &Endpoint, path: &str) -> io::Result<(u16, Vec<u8>)> {
+pub async fn fetch_page(endpoint: &Endpoint, path: &str, tls: &TlsContext) -> io::Result<(u16, Vec<u8>)> {
     let stream = endpoint.connect().await?;
-    let mut stream = match identity::config_for(endpoint) {
+    let mut stream = match tls.client_config_for(endpoint, Expected::ANYONE) {
         None => Either::Left(stream),
-        Some(tls) => Either::Right(TlsConnector::from(Arc::new(tls)).connect(server_name(endpoint)?, stream).await?),
+        Some(config) => {
+            Either::Right(TlsConnector::from(Arc::new(config)).connect(server_name(endpoint)?, stream).await?)
+        }
     };
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n").as_bytes()).await?;
     stream.flush().await?;

@@ -2,17 +2,14 @@
 //!
 //! Both ends of a loopback connection are local, so the kernel can report the peer's uid, which cannot be forged. The
 //! user who runs a cluster therefore needs no password on its host. A TCP relay that runs as root defeats this, so it
-//! can be [turned off](trust_loopback).
+//! can be [turned off](Peer::trusting_loopback).
 //!
 //! Only a socket that a process still holds has an owner. Once it is closed the kernel reports inode 0 and often uid 0.
 
 use std::{
     fs, io,
     net::{IpAddr, SocketAddr},
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock},
 };
 
 use rustix::{
@@ -25,7 +22,7 @@ use rustix::{
 };
 use rustls::pki_types::CertificateDer;
 
-use super::{Endpoint, slots::Ticket};
+use super::slots::Ticket;
 use crate::certificate::{Member, Part};
 
 /// Netlink's header, `struct nlmsghdr`.
@@ -46,22 +43,6 @@ const IPPROTO_TCP: u8 = 6;
 /// Netlink receive timeout. The kernel replies immediately, but a client request is blocked meanwhile.
 const PATIENCE: std::time::Duration = std::time::Duration::from_millis(200);
 
-static TRUSTS_LOOPBACK: AtomicBool = AtomicBool::new(true);
-
-/// Sets whether loopback connections of root and of this process's user count as authenticated. They do by default.
-pub fn trust_loopback(trust: bool) {
-    TRUSTS_LOOPBACK.store(trust, Ordering::Relaxed);
-}
-
-/// Whether connections to `address` use TLS once the process does. Without loopback trust, local ones need a certificate too.
-pub(super) fn needs_tls(address: &Endpoint) -> bool {
-    !address.is_local() || !trusts_loopback()
-}
-
-fn trusts_loopback() -> bool {
-    TRUSTS_LOOPBACK.load(Ordering::Relaxed)
-}
-
 /// The two ends of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
@@ -69,6 +50,8 @@ pub struct Peer {
     local: Option<SocketAddr>,
     /// The uid of the peer's socket, looked up on first use and cached.
     owner: Arc<OnceLock<Option<u32>>>,
+    /// Root and this process's user count as authenticated on loopback.
+    trusts_loopback: bool,
     /// The peer presented a certificate signed by the cluster's CA.
     certified: bool,
     /// The identity in that certificate.
@@ -80,9 +63,24 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer from the connection's remote and local addresses.
+    /// Creates a peer from the connection's remote and local addresses. Nothing authenticates it yet.
     pub fn new(remote: Option<SocketAddr>, local: Option<SocketAddr>) -> Self {
-        Self { remote, local, owner: Arc::default(), certified: false, member: None, in_the_open: false, ticket: None }
+        Self {
+            remote,
+            local,
+            owner: Arc::default(),
+            trusts_loopback: false,
+            certified: false,
+            member: None,
+            in_the_open: false,
+            ticket: None,
+        }
+    }
+
+    /// Sets whether a loopback connection of root or of this process's user counts as authenticated.
+    #[must_use]
+    pub fn trusting_loopback(self, trusts_loopback: bool) -> Self {
+        Self { trusts_loopback, ..self }
     }
 
     #[must_use]
@@ -146,7 +144,7 @@ impl Peer {
 
     /// Whether the other end is authenticated as root or as this process's user, on this host.
     pub fn is_our_own(&self) -> bool {
-        trusts_loopback() && self.is_local_owner()
+        self.trusts_loopback && self.is_local_owner()
     }
 
     /// Whether root or this process's user holds the other end, whether or not that counts as authentication.
@@ -269,7 +267,8 @@ mod tests {
             let us = process::geteuid().as_raw();
             assert_eq!(search_table(remote, local).unwrap(), Some(us), "{host}, by the table");
             assert_eq!(owner_of(remote, local).unwrap(), Some(us), "{host}");
-            assert!(Peer::new(Some(remote), Some(local)).is_our_own());
+            assert!(Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_our_own());
+            assert!(!Peer::new(Some(remote), Some(local)).is_our_own(), "without loopback trust");
         }
     }
 
@@ -280,22 +279,24 @@ mod tests {
             let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
             drop(theirs);
             assert_eq!(search_table(remote, local).unwrap(), None, "{host}, by the table");
-            assert!(!Peer::new(Some(remote), Some(local)).is_our_own(), "{host}");
+            assert!(!Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_our_own(), "{host}");
         }
     }
 
     #[test]
     fn a_listener_on_the_port_of_a_vanished_peer_is_not_that_peer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        assert!(!Peer::new(listener.local_addr().ok(), "127.0.0.1:1".parse().ok()).is_our_own());
+        assert!(
+            !Peer::new(listener.local_addr().ok(), "127.0.0.1:1".parse().ok()).trusting_loopback(true).is_our_own()
+        );
     }
 
     #[test]
     fn who_is_not_on_this_host_or_not_there_is_nobody() {
         let local = "127.0.0.1:1".parse().ok();
-        assert!(!Peer::new("192.0.2.1:1".parse().ok(), local).is_our_own());
-        assert!(!Peer::new("127.0.0.1:1".parse().ok(), local).is_our_own());
-        assert!(!Peer::new(None, local).is_our_own());
+        assert!(!Peer::new("192.0.2.1:1".parse().ok(), local).trusting_loopback(true).is_our_own());
+        assert!(!Peer::new("127.0.0.1:1".parse().ok(), local).trusting_loopback(true).is_our_own());
+        assert!(!Peer::new(None, local).trusting_loopback(true).is_our_own());
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! Tracks plaintext connections with other hosts and closes them once this process requires TLS.
+//! Tracks plaintext connections with other hosts and closes them once TLS is required.
 //!
 //! Both ends then reconnect with TLS and retry unanswered requests, so a TLS migration needs no restart. Connections
 //! within a host are unaffected.
 //!
-//! A global registry is locked only when a connection opens or closes and when the TLS mode changes. A read only checks
+//! The registry is locked only when a connection opens or closes and when the TLS mode changes. A read only checks
 //! a flag.
 
 use std::{
@@ -13,7 +13,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
 };
@@ -27,20 +27,11 @@ use tokio::{
     },
 };
 
-use super::{data, identity};
-
 /// The kind of traffic on a connection. Block data may stay plaintext where control requests may not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Carries {
     Requests,
     Blocks,
-}
-
-impl Carries {
-    /// Returns whether remote plaintext connections of this kind are forbidden.
-    fn is_over(self) -> bool {
-        identity::is_required() && (self == Self::Requests || data::is_secured())
-    }
 }
 
 #[derive(Debug)]
@@ -51,46 +42,64 @@ struct Bell {
 }
 
 impl Bell {
-    fn ring_if_over(&self) {
-        if self.carries.is_over() {
+    fn ring_if(&self, is_forbidden: impl Fn(Carries) -> bool) {
+        if is_forbidden(self.carries) {
             self.rung.store(true, Ordering::Release);
             self.reader.wake();
         }
     }
 }
 
-static OPEN: Mutex<BTreeMap<u64, Arc<Bell>>> = Mutex::new(BTreeMap::new());
-static NEXT: AtomicU64 = AtomicU64::new(0);
+/// The open plaintext connections with other hosts. Clones share them.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Registry(Arc<Mutex<Connections>>);
 
-fn open() -> MutexGuard<'static, BTreeMap<u64, Arc<Bell>>> {
-    OPEN.lock().unwrap_or_else(PoisonError::into_inner)
+#[derive(Default, Debug)]
+struct Connections {
+    open: BTreeMap<u64, Arc<Bell>>,
+    next_number: u64,
 }
 
-/// Closes the plaintext connections that the current TLS mode forbids. Install the new identity first.
-pub(super) fn end_what_is_over() {
-    open().values().for_each(|bell| bell.ring_if_over());
+impl Registry {
+    /// Registers a connection. Returns `None` for a loopback peer, which needs no TLS.
+    pub(super) fn register(
+        &self,
+        remote: Option<SocketAddr>,
+        carries: Carries,
+        is_forbidden: impl Fn(Carries) -> bool,
+    ) -> Option<Term> {
+        // The kernel delivers nothing from another host with a loopback address.
+        remote.filter(|remote| !remote.ip().to_canonical().is_loopback())?;
+        let bell = Arc::new(Bell { carries, rung: AtomicBool::new(false), reader: AtomicWaker::new() });
+        let mut connections = self.lock();
+        let number = connections.next_number;
+        connections.next_number += 1;
+        connections.open.insert(number, Arc::clone(&bell));
+        drop(connections);
+        // Check after registering, so that a concurrent migration to TLS is never missed.
+        bell.ring_if(is_forbidden);
+        Some(Term { registry: self.clone(), number, bell })
+    }
+
+    /// Closes the connections whose kind of traffic must no longer be plaintext.
+    pub(super) fn close(&self, is_forbidden: impl Fn(Carries) -> bool) {
+        self.lock().open.values().for_each(|bell| bell.ring_if(&is_forbidden));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Connections> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// A plaintext connection's entry in the registry, removed on drop.
 #[derive(Debug)]
 pub(super) struct Term {
+    registry: Registry,
     number: u64,
     bell: Arc<Bell>,
 }
 
 impl Term {
-    /// Registers a connection. Returns `None` for a loopback peer, which needs no TLS.
-    pub(super) fn of(remote: Option<SocketAddr>, carries: Carries) -> Option<Self> {
-        // The kernel delivers nothing from another host with a loopback address.
-        remote.filter(|remote| !remote.ip().to_canonical().is_loopback())?;
-        let bell = Arc::new(Bell { carries, rung: AtomicBool::new(false), reader: AtomicWaker::new() });
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        open().insert(number, Arc::clone(&bell));
-        // Check after registering, so that a concurrent switch to TLS is never missed.
-        bell.ring_if_over();
-        Some(Self { number, bell })
-    }
-
     /// Fails if the connection must close; otherwise registers the reader to be woken when it must.
     pub(super) fn check(&self, context: &Context<'_>) -> io::Result<()> {
         self.bell.reader.register(context.waker());
@@ -110,7 +119,7 @@ impl Term {
 
 impl Drop for Term {
     fn drop(&mut self) {
-        open().remove(&self.number);
+        self.registry.lock().open.remove(&self.number);
     }
 }
 
@@ -122,21 +131,16 @@ pub struct Plain<S> {
 }
 
 impl Plain<TcpStream> {
-    pub(super) fn new(stream: TcpStream, carries: Carries) -> Self {
-        let remote = stream.peer_addr().ok();
-        Self::with(stream, remote, carries)
-    }
-
-    pub(super) fn with(stream: TcpStream, remote: Option<SocketAddr>, carries: Carries) -> Self {
-        Self { stream, term: Term::of(remote, carries) }
+    pub(super) const fn new(stream: TcpStream, term: Option<Term>) -> Self {
+        Self { stream, term }
     }
 
     pub(super) fn get_ref(&self) -> &TcpStream {
         &self.stream
     }
 
-    pub(super) fn into_inner(self) -> TcpStream {
-        self.stream
+    pub(super) fn into_parts(self) -> (TcpStream, Option<Term>) {
+        (self.stream, self.term)
     }
 
     /// Splits the connection. Only the read half detects a forced closure; its owner must close the write half.

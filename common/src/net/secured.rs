@@ -1,46 +1,77 @@
-//! A gRPC connector that chooses TLS or plaintext for each connection from the process's current identity, so an
+//! gRPC channels that choose TLS or plaintext for each connection from the current state of their [`TlsContext`], so an
 //! existing channel migrates to TLS when it reconnects. tonic's own connector supports neither this, nor certificate
 //! reloading, nor certificates that name a process instead of a host.
 
 use std::{
     io,
-    net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
 use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
-use tonic::codegen::{Service, http::Uri};
-
-use super::{
-    Endpoint,
-    plain::{Carries, Plain},
+use tonic::{
+    codegen::{Service, http::Uri},
+    transport::{self, Channel},
 };
 
-/// Delay before also trying a name's next address (RFC 8305 recommends 250 ms).
-const NEXT_ADDRESS: Duration = Duration::from_millis(250);
+use super::{
+    certificate_problem::Observed,
+    endpoint::{CONNECT_TIMEOUT, Endpoint, server_name},
+    identity::TlsContext,
+    plain::{Carries, Plain},
+    trust::Expected,
+};
 
-/// Connects to one address. `way` supplies the TLS configuration for each connection; `None` means plaintext.
-#[derive(Clone)]
-pub(super) struct Connector<W> {
-    address: Endpoint,
-    way: W,
-}
+/// HTTP/2 pings find a peer that vanished without a FIN.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl<W: Fn() -> Option<ClientConfig>> Connector<W> {
-    pub(super) const fn new(address: Endpoint, way: W) -> Self {
-        Self { address, way }
+impl Endpoint {
+    /// Returns a gRPC channel to any process of the cluster. It connects on first use and again after each loss.
+    pub fn channel(&self, tls: &TlsContext) -> Channel {
+        self.channel_to(Expected::ANYONE, tls)
+    }
+
+    /// Like [`Endpoint::channel`], but the server's certificate must match `expected`.
+    pub fn channel_to(&self, expected: Expected, tls: &TlsContext) -> Channel {
+        let endpoint = self.http().unwrap_or_else(|error| {
+            tracing::error!(endpoint = %self, %error, "this is no address for gRPC");
+            transport::Endpoint::from_static("http://0.0.0.0:0")
+        });
+        let endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .tcp_nodelay(true);
+        connect_lazy(&endpoint, self, expected, tls)
     }
 }
 
-impl<W: Fn() -> Option<ClientConfig>> Service<Uri> for Connector<W> {
+/// Like [`Endpoint::channel_to`], with the timeouts and keepalives of `endpoint`.
+pub fn connect_lazy(
+    endpoint: &transport::Endpoint,
+    address: &Endpoint,
+    expected: Expected,
+    tls: &TlsContext,
+) -> Channel {
+    let connector = Connector { address: address.clone(), expected, tls: tls.clone() };
+    let problems = tls.problems().clone();
+    endpoint.connect_with_connector_lazy(Observed { connector, address: address.clone(), problems })
+}
+
+#[derive(Clone)]
+struct Connector {
+    address: Endpoint,
+    expected: Expected,
+    tls: TlsContext,
+}
+
+impl Service<Uri> for Connector {
     type Response = TokioIo<Either<Plain<TcpStream>, TlsStream<TcpStream>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -50,71 +81,17 @@ impl<W: Fn() -> Option<ClientConfig>> Service<Uri> for Connector<W> {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let (address, config) = (self.address.clone(), (self.way)());
+        let Self { address, expected, tls } = self.clone();
+        let config = tls.client_config_for(&address, expected);
         Box::pin(async move {
             let stream = address.connect().await?;
             stream.set_nodelay(true)?;
             let Some(mut config) = config else {
-                return Ok(TokioIo::new(Either::Left(Plain::new(stream, Carries::Requests))));
+                return Ok(TokioIo::new(Either::Left(tls.track_plaintext(stream, Carries::Requests))));
             };
             config.alpn_protocols = vec![b"h2".to_vec()];
             let connector = TlsConnector::from(Arc::new(config));
             Ok(TokioIo::new(Either::Right(connector.connect(server_name(&address)?, stream).await?)))
         })
-    }
-}
-
-/// Connects to the first address that responds. Attempts are staggered and overlap, since some addresses of a name may
-/// be unreachable.
-pub(super) async fn connect(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
-    let (mut addresses, mut trying) = (addresses.fuse().peekable(), FuturesUnordered::new());
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    loop {
-        if let Some(address) = addresses.next() {
-            trying.push(TcpStream::connect(address));
-        }
-        let has_more = addresses.peek().is_some();
-        tokio::select! {
-            tried = trying.next() => match tried {
-                Some(Ok(stream)) => return Ok(stream),
-                Some(Err(error)) => last = error,
-                None => return Err(last),
-            },
-            () = tokio::time::sleep(NEXT_ADDRESS), if has_more => {}
-        }
-    }
-}
-
-/// Returns the name to verify in a certificate that carries no cluster identity.
-///
-/// # Errors
-/// When no certificate can name this address.
-pub fn server_name(address: &Endpoint) -> io::Result<ServerName<'static>> {
-    let host = address.host().trim_start_matches('[').trim_end_matches(']');
-    ServerName::try_from(host.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::net::TcpListener;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn one_address_that_answers_is_enough() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (good, closed) = (listener.local_addr().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-        let refuses = closed.local_addr().unwrap();
-        drop(closed);
-        // With a full accept queue, the kernel ignores the next connection attempt.
-        let deaf = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-        deaf.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
-        deaf.listen(0).unwrap();
-        let silent = deaf.local_addr().unwrap().as_socket().unwrap();
-        let _fills = std::net::TcpStream::connect(silent).unwrap();
-        let connected = connect([refuses, silent, good].into_iter()).await.unwrap();
-        assert_eq!(connected.peer_addr().unwrap(), good);
-        assert_eq!(connect([refuses].into_iter()).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
-        assert_eq!(connect([].into_iter()).await.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

@@ -253,9 +253,15 @@ mod tests {
         let serving = tonic::transport::Server::builder()
             .add_service(SessionsServer::new(mdm.clone()))
             .add_service(DiscoveryServer::new(mdm.clone()));
-        let serving = tokio::spawn(serving.serve_with_incoming(net::incoming(listener)));
+        let serving = tokio::spawn(serving.serve_with_incoming(net::incoming(listener, &net::TlsContext::plaintext())));
         let request = RegisterRequest { name: "sds1".into(), ..Default::default() };
-        let outcome = register(&MdmClient::new("test", vec![endpoint]), cluster, ClusterGeneration(5), request).await;
+        let outcome = register(
+            &MdmClient::new("test", vec![endpoint], &net::TlsContext::plaintext()),
+            cluster,
+            ClusterGeneration(5),
+            request,
+        )
+        .await;
         serving.abort();
         let asked = std::mem::take(&mut *mdm.1.lock().unwrap());
         (outcome, asked)

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{clock::wall_ms, shutdown::Shutdown};
+use pflex_common::{clock::wall_ms, shutdown::Shutdown, telemetry::logs::Reporter};
 use pflex_proto::{
     ids::{ClientId, ClientSequence, ClusterId, LogTime, Revision},
     pb::{Addresses, RequestId},
@@ -68,6 +68,7 @@ struct Inner {
     reports: Reports,
     shutdown: Shutdown,
     addresses: Addresses,
+    log_reporter: Reporter,
     /// Limits the reads in flight.
     reads: Semaphore,
     /// Serializes Raft membership changes.
@@ -92,6 +93,7 @@ impl Api {
         feed: MapFeed,
         liveness: Liveness,
         limits: Limits,
+        log_reporter: Reporter,
         shutdown: Shutdown,
     ) -> Self {
         let (reports, changing) = (Reports::default(), tokio::sync::Mutex::default());
@@ -105,6 +107,7 @@ impl Api {
             reports,
             shutdown,
             addresses,
+            log_reporter,
             reads,
             changing,
             freezes,
@@ -117,6 +120,10 @@ impl Api {
             switch: Mutex::default(),
             salt: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
         }))
+    }
+
+    pub(super) fn log_reporter(&self) -> &Reporter {
+        &self.0.log_reporter
     }
 
     pub(crate) fn addresses(&self) -> &Addresses {

@@ -7,10 +7,7 @@ use std::time::Instant;
 
 use pflex_common::{
     certificate::{Member, Part},
-    net::{
-        Peer,
-        identity::{self, Encryption},
-    },
+    net::{Peer, identity::Encryption},
 };
 use pflex_proto::{
     ids::MdmId,
@@ -68,8 +65,8 @@ impl Api {
         let heard: Vec<_> = all.iter().map(|(name, process)| (name, process, switch.of(process, now))).collect();
         let stays_behind = |heard: super::switch::Heard| !heard.configured && heard.least < Some(Encryption::Require);
         // This MDM requires TLS only once all others use it. From then on silent processes do not matter.
-        let needed =
-            is_apart && (!identity::is_required() || heard.iter().filter_map(|(_, _, heard)| *heard).any(stays_behind));
+        let needed = is_apart
+            && (!self.group().tls().is_required() || heard.iter().filter_map(|(_, _, heard)| *heard).any(stays_behind));
         // A process may already have taken a step that it was sent, so a rollback reports the higher stage.
         let stage = |heard: super::switch::Heard| if wish == Some(Wish::Off) { heard.most } else { heard.least };
         let rows = heard.into_iter().map(|(name, process, heard)| pb::EncryptionRow {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use pflex_common::{
     certificate::{Member, Part, fingerprint},
     clock::wall_ms,
-    net::{Peer, identity},
+    net::Peer,
 };
 use pflex_proto::{
     bearer::{self, Bearer},
@@ -55,7 +55,7 @@ impl Joining for Api {
         });
         let id = made(self.propose_once(request.request, body).await?)?;
         // Pin a CA in the chain that the MDMs present, which may be older than the signing CA.
-        let shown = identity::vouched_for_by();
+        let shown = self.group().tls().issuer_fingerprints();
         let authority = self.look(|state| {
             let mut known = state.authorities().filter_map(|authority| fingerprint(&authority.certificate));
             known

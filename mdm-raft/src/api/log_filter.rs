@@ -52,7 +52,9 @@ impl Process for Api {
         let caller = Caller::of_request();
         // An authenticated user must not act under another name.
         let is_forwarded = !requested_by.is_empty() && !matches!(caller.who, Who::Known(_));
-        logs::answer(filter, if is_forwarded { requested_by } else { name_of(&caller) }).await.map(Response::new)
+        logs::answer(self.log_reporter(), filter, if is_forwarded { requested_by } else { name_of(&caller) })
+            .await
+            .map(Response::new)
     }
 }
 
@@ -107,7 +109,7 @@ impl Api {
             return unreachable(format!("it listens on {endpoint}; run the command on its host"));
         }
         let request = LogFilterRequest { filter, requested_by: name_of(&Caller::of_request()) };
-        let mut client = ProcessClient::new(endpoint.channel_to(Expected::exactly(part, id)));
+        let mut client = ProcessClient::new(endpoint.channel_to(Expected::exactly(part, id), self.group().tls()));
         match tokio::time::timeout(FORWARD_TIMEOUT, client.log_filter(request)).await {
             Ok(Ok(reply)) => {
                 Ok(ProcessLogFilterReply { filter: reply.into_inner().filter, unreachable: String::new() })

@@ -205,7 +205,8 @@ impl Api {
             .api_address
             .parse()
             .map_err(|error| status::status(Reason::Invalid, format!("MDM {id}: {error}")))?;
-        let mut client = ClusterClient::new(endpoint.channel_to(Expected::exactly(Part::Mdm, id.get())));
+        let mut client =
+            ClusterClient::new(endpoint.channel_to(Expected::exactly(Part::Mdm, id.get()), self.group().tls()));
         let asked = client.identify(Request::new(pb::IdentifyRequest {}));
         let identity = match tokio::time::timeout(IDENTIFY, asked).await.unwrap_or_else(|_| Err(silent())) {
             Ok(identity) => identity.into_inner(),
@@ -277,7 +278,8 @@ impl Api {
         let asked = group.members.iter().filter(|(id, _)| **id != group.id).map(|(id, node)| async {
             let identify = async {
                 let endpoint: Endpoint = node.api_address.parse().ok()?;
-                let mut client = ClusterClient::new(endpoint.channel_to(Expected::exactly(Part::Mdm, id.get())));
+                let mut client =
+                    ClusterClient::new(endpoint.channel_to(Expected::exactly(Part::Mdm, id.get()), self.group().tls()));
                 let asked = client.identify(Request::new(pb::IdentifyRequest {}));
                 let identity = tokio::time::timeout(IDENTIFY, asked).await.ok()?.ok()?.into_inner();
                 Some(identity.command_version.max(FIRST_VERSION))

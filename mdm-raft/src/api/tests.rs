@@ -3,7 +3,7 @@
 use pflex_common::{
     certificate::{Leaf, Member, Part},
     clock::wall_ms,
-    net::Peer,
+    net::{Peer, TlsContext},
     shutdown::Shutdown,
 };
 use pflex_proto::{
@@ -51,7 +51,7 @@ impl Secured {
         let dir = tempfile::tempdir().unwrap();
         let identity = StoreIdentity { cluster: CLUSTER, node: MdmId(1), store: StoreUuid(Uuid::from_u128(1)) };
         RaftGroup::create_store(dir.path(), identity).unwrap();
-        let config = GroupConfig::new(CLUSTER, identity.node, "127.0.0.1:0".parse().unwrap());
+        let config = GroupConfig::new(CLUSTER, identity.node, "127.0.0.1:0".parse().unwrap(), &TlsContext::plaintext());
         let group = RaftGroup::open(dir.path(), config).await.unwrap();
         let node = MdmNode {
             raft_address: group.raft_address().to_string(),
@@ -63,7 +63,9 @@ impl Secured {
         let (signer, shutdown) = (Signer::found(CLUSTER, 1).unwrap(), Shutdown::new());
         let feed = MapFeed::start(group.clone(), shutdown.clone());
         let about = (CLUSTER, Addresses::default());
-        let api = Api::new(about, group, feed, Liveness::default(), Limits::default(), shutdown);
+        let reporter =
+            pflex_common::telemetry::logs::Reporter::new(Default::default(), String::new(), Vec::new(), group.tls());
+        let api = Api::new(about, group, feed, Liveness::default(), Limits::default(), reporter, shutdown);
         let secured = Self { api, signer, _dir: dir };
         let authority = proto::MakeAuthority {
             certificate: secured.signer.certificate().to_owned(),

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
-use pflex_common::{
-    clock::wall_ms,
-    net::{Peer, identity},
-};
+use pflex_common::{clock::wall_ms, net::Peer};
 use pflex_proto::{
     bearer::{self, Bearer},
     ids::{LogTime, Revision},
@@ -283,7 +280,7 @@ impl Users for Api {
         let (_, (was_open, shut_out)) =
             self.read(false, |state| (!state.is_closed(), state.only_found_elsewhere())).await?;
         // When TLS is required, remote processes are authenticated by certificate and none is locked out.
-        let shut_out = if open || identity::is_required() { Vec::new() } else { shut_out };
+        let shut_out = if open || self.group().tls().is_required() { Vec::new() } else { shut_out };
         if !dry_run {
             if let Some(first) = shut_out.first() {
                 let what = format!(

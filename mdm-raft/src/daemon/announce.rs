@@ -37,7 +37,7 @@ pub(super) struct Announcement {
 /// registered.
 pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutdown: Shutdown) {
     let members: BTreeSet<Endpoint> = announcement.members.into_iter().collect();
-    let client = MdmClient::new(announcement.name.clone(), members.into_iter().collect());
+    let client = MdmClient::new(announcement.name.clone(), members.into_iter().collect(), group.tls());
     client.set_cluster(announcement.cluster);
     let process_id = ProcessId(Uuid::new_v4()).as_bytes().to_vec();
     let register = RegisterRequest {

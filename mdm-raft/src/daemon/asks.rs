@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use pflex_common::{
     mdm::{MdmClient, Patience},
-    net::identity,
     shutdown::Shutdown,
 };
 use pflex_proto::{
@@ -28,7 +27,10 @@ pub(super) async fn ask(config: MdmConfig, group: RaftGroup, shutdown: Shutdown)
     if config.promised.is_none() {
         return;
     }
-    let client = MdmClient::new(format!("mdm{}", config.id), config.apis.clone());
+    // Present the certificate even to an MDM on the same host, which would otherwise treat the caller as the
+    // cluster owner and readmit a removed MDM.
+    let client =
+        MdmClient::new(format!("mdm{}", config.id), config.apis.clone(), &group.tls().presenting_certificate());
     client.set_cluster(config.cluster);
     let request = AddNodeRequest {
         id: config.id.get(),
@@ -37,12 +39,10 @@ pub(super) async fn ask(config: MdmConfig, group: RaftGroup, shutdown: Shutdown)
     };
     let work = async {
         while group.standing() != Standing::Removed {
-            // Present the certificate even to an MDM on the same host, which would otherwise treat the caller as the
-            // cluster owner and readmit a removed MDM.
-            let step = identity::showing(client.read(Patience::within(ONE_STEP), |connection| {
+            let step = client.read(Patience::within(ONE_STEP), |connection| {
                 let request = request.clone();
                 async move { ClusterClient::new(connection).add_node(request).await }
-            }));
+            });
             match step.await {
                 Ok(reply) if reply.done => return tracing::info!("{}", reply.step),
                 Ok(_) => {}

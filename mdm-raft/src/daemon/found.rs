@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use pflex_common::{
     certificate::{Member, Part},
     clock::wall_ms,
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::{ids::MdmId, pb::Certificates};
 use time::OffsetDateTime;
@@ -69,7 +69,8 @@ pub async fn found(config: &MdmConfig, founding: Founding) -> Result<Certificate
 
     // Listen on an ephemeral loopback port: there are no peers yet.
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let group = RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, nowhere));
+    let group =
+        RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, nowhere, &TlsContext::plaintext()));
     let group = group.await.map_err(DaemonError::from)?;
     let founding = proto::Founding {
         authority: Some(proto::MakeAuthority {

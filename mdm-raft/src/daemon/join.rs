@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pflex_common::{
     certificate::Part,
-    net::{Endpoint, Expected},
+    net::{Endpoint, Expected, TlsContext},
 };
 use pflex_proto::{
     ids::StoreUuid,
@@ -22,8 +22,9 @@ use crate::raft::{RaftGroup, StoreIdentity};
 const ASK: Duration = Duration::from_secs(1);
 
 /// Creates the store, unless the cluster already has a member with this id.
-pub(super) async fn make_store(config: &MdmConfig) -> Result<(), DaemonError> {
-    let asked = futures::future::join_all(config.apis.iter().map(|member| is_member(member, config.id.get()))).await;
+pub(super) async fn make_store(config: &MdmConfig, tls: &TlsContext) -> Result<(), DaemonError> {
+    let asked =
+        futures::future::join_all(config.apis.iter().map(|member| is_member(member, config.id.get(), tls))).await;
     if asked.into_iter().any(|is| is == Some(true)) {
         return Err(DaemonError::IdTaken { id: config.id, dir: config.dir.display().to_string() });
     }
@@ -35,8 +36,8 @@ pub(super) async fn make_store(config: &MdmConfig) -> Result<(), DaemonError> {
 
 /// Returns whether the cluster has a member with this id, or `None` if `peer` cannot answer linearizably. A stale read
 /// would not do: a removed MDM still lists itself.
-async fn is_member(peer: &Endpoint, id: u64) -> Option<bool> {
-    let mut client = ClusterClient::new(peer.channel_to(Expected::part(Part::Mdm)));
+async fn is_member(peer: &Endpoint, id: u64, tls: &TlsContext) -> Option<bool> {
+    let mut client = ClusterClient::new(peer.channel_to(Expected::part(Part::Mdm), tls));
     let asked = client.status(ClusterStatusRequest { stale: false });
     let status = tokio::time::timeout(ASK, asked).await.ok()?.ok()?.into_inner();
     Some(status.members.iter().any(|member| member.id == id))

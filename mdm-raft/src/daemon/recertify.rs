@@ -5,7 +5,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use pflex_common::clock::wall_ms;
+use pflex_common::{clock::wall_ms, net::TlsContext};
 use pflex_proto::pb::Certificates;
 
 use super::{DaemonError, FoundError, MdmConfig, found::own_certificates};
@@ -22,7 +22,8 @@ use crate::{
 /// See [`FoundError`].
 pub async fn recertify(config: &MdmConfig, key: &PublicKey) -> Result<Option<Certificates>, FoundError> {
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let group = RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, nowhere));
+    let group =
+        RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, nowhere, &TlsContext::plaintext()));
     let group = group.await.map_err(DaemonError::from)?;
     let certificates = make_authority(config, &group, key).await;
     group.shutdown().await;

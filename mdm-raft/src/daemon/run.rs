@@ -5,14 +5,16 @@ use std::{net::SocketAddr, time::Duration};
 use futures::future::BoxFuture;
 use pflex_common::{
     display::format_duration,
-    net::{ConnectionLimits, Endpoint, ListenError, incoming_within, listen},
+    net::{ConnectionLimits, Endpoint, ListenError, TlsContext, incoming_within, listen},
     shutdown::Shutdown,
     telemetry::{
         self,
+        logs::Reporter,
         pages::{Health, Pages},
         rpc::ServerLayer,
     },
 };
+use pflex_proto::pb::ComponentKind;
 
 use super::{
     MdmConfig,
@@ -105,30 +107,30 @@ pub fn init(config: &MdmConfig) -> Result<(), DaemonError> {
 /// # Errors
 ///
 /// If the MDM cannot start, or its API port fails.
-pub fn run(config: MdmConfig, shutdown: Shutdown) -> BoxFuture<'static, Result<(), DaemonError>> {
-    Box::pin(run_member(config, shutdown))
+pub fn run(config: MdmConfig, tls: TlsContext, shutdown: Shutdown) -> BoxFuture<'static, Result<(), DaemonError>> {
+    Box::pin(run_member(config, tls, shutdown))
 }
 
-async fn run_member(config: MdmConfig, shutdown: Shutdown) -> Result<(), DaemonError> {
+async fn run_member(config: MdmConfig, tls: TlsContext, shutdown: Shutdown) -> Result<(), DaemonError> {
     telemetry::describe(telemetry::INSTANCE, format!("mdm{}", config.id));
     telemetry::describe(telemetry::CLUSTER, config.cluster);
-    let group = open(&config).await?;
+    let group = open(&config, &tls).await?;
     let served = serve(&config, &group, shutdown).await;
     group.shutdown().await;
     served
 }
 
-async fn open(config: &MdmConfig) -> Result<RaftGroup, DaemonError> {
+async fn open(config: &MdmConfig, tls: &TlsContext) -> Result<RaftGroup, DaemonError> {
     let listen_raft = resolve(&config.listen_raft).await?;
     let open = || {
         let proposals = config.limits.proposals;
         let links = config.links.clone();
-        let group = GroupConfig { proposals, links, ..GroupConfig::new(config.cluster, config.id, listen_raft) };
+        let group = GroupConfig { proposals, links, ..GroupConfig::new(config.cluster, config.id, listen_raft, tls) };
         RaftGroup::open(&config.dir, group)
     };
     let group = match open().await {
         Err(OpenError::Store(StoreError::Missing { .. })) if config.store.is_none() => {
-            join::make_store(config).await?;
+            join::make_store(config, tls).await?;
             open().await?
         }
         other => other?,
@@ -152,12 +154,14 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     let serving = Shutdown::new();
     let feed = MapFeed::start(group.clone(), serving.clone());
     let liveness = Liveness::default();
+    let reporter = Reporter::new(ComponentKind::Mdm, format!("mdm{}", config.id), config.apis.clone(), group.tls());
     let api = Api::new(
         (config.cluster, config.addresses.clone()),
         group.clone(),
         feed,
         liveness.clone(),
         config.limits,
+        reporter,
         serving.clone(),
     );
     let routes = api::routes(&api).await?;
@@ -171,7 +175,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     let connections = ConnectionLimits::of(config.limits.connections);
     let member = group.clone();
     let audit = api.clone();
-    let incoming = incoming_within(listener, connections)
+    let incoming = incoming_within(listener, connections, group.tls())
         .telling(move |peer, why| audit.refused_connection(peer, why))
         .with_pages(Pages::new(move || health(&member)));
     let server = tonic::transport::Server::builder()

@@ -9,7 +9,6 @@ use pflex_common::{
     certificate::{Leaf, Member, Part},
     clock::wall_ms,
     durable::{self, DurableError},
-    net::identity,
     shutdown::Shutdown,
     tls::{AUTHORITY, SERVER_CERTIFICATE, TlsError},
 };
@@ -46,7 +45,7 @@ enum SelfRenewalError {
 pub(super) async fn run(config: MdmConfig, api: Api, shutdown: Shutdown) {
     let mut logged = None;
     loop {
-        let outcome = identity::directory().map_or(Ok(()), |dir| renew_if_needed(&config, &api, &dir));
+        let outcome = api.group().tls().directory().map_or(Ok(()), |dir| renew_if_needed(&config, &api, &dir));
         let error = outcome.err().map(|error| error.to_string());
         if let Some(error) = error.as_ref().filter(|_| error != logged) {
             tracing::error!("this MDM cannot renew its own certificate: {error}");
@@ -73,7 +72,7 @@ fn renew_if_needed(config: &MdmConfig, api: &Api, dir: &Path) -> Result<(), Self
     let chain = signer.sign(&key, member, &[own_hosts(config), leaf.hosts].concat(), now())?;
     add_newer_authorities(dir, &api.trusted())?;
     durable::replace_private(&path, chain.as_bytes())?;
-    identity::renew(dir)?;
+    api.group().tls().reload(dir)?;
     tracing::warn!("this MDM's certificate was expired or not valid yet by this host's clock; it signed a new one");
     Ok(())
 }

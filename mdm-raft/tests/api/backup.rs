@@ -5,7 +5,7 @@ use std::path::Path;
 use pflex_common::{
     map::{self, ClusterMap},
     mdm::{MdmClient, MdmError, Patience},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
     shutdown::Shutdown,
 };
 use pflex_mdm::{
@@ -126,8 +126,8 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     assert!(matches!(error, RestoreError::Store(_)), "there is a store now: {error}");
 
     let shutdown = Shutdown::new();
-    let running = tokio::spawn(daemon::run(config, shutdown.clone()));
-    let client = MdmClient::new("test", vec![joining.api()]);
+    let running = tokio::spawn(daemon::run(config, TlsContext::plaintext(), shutdown.clone()));
+    let client = MdmClient::new("test", vec![joining.api()], &TlsContext::plaintext());
     let after = status(&client).await;
     assert!(after.term > before.term + (1 << 40) - 1, "a leader of before is older: {}", after.term);
     assert!(after.revision >= before.revision.saturating_sub(100) + (1 << 40), "{}", after.revision);
@@ -187,7 +187,7 @@ async fn a_cluster_is_restored_from_a_backup_and_what_sdss_know_decides() {
     assert!(made.await.unwrap().id > volume.id + (1 << 40) - 1);
 
     // A client that has seen a newer cluster generation rejects the MDMs of this one.
-    let ahead = MdmClient::new("ahead", vec![joining.api()]);
+    let ahead = MdmClient::new("ahead", vec![joining.api()], &TlsContext::plaintext());
     ahead.set_generation(ClusterGeneration(after.cluster_generation + 1));
     let patience = Patience::within(std::time::Duration::from_millis(500));
     let refused = ahead.read(patience, |connection| async move {

@@ -1,7 +1,10 @@
 //! Every invalid request gets a precise error and changes nothing.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use pflex_common::{mdm::MdmError, net::Endpoint};
+use pflex_common::{
+    mdm::MdmError,
+    net::{Endpoint, TlsContext},
+};
 use pflex_proto::{
     pb::{
         ClusterMap, ComponentKind, CreatePoolRequest, CreateSdsRequest, DeleteRequest, IssueTokensRequest, ListRequest,
@@ -63,7 +66,7 @@ impl Decoder for Raw {
 
 /// Calls a method with arbitrary bytes as the request.
 pub(crate) async fn raw_call(api: &Endpoint, path: &'static str, message: &'static [u8]) -> Result<Bytes, Status> {
-    let mut grpc = Grpc::new(api.channel());
+    let mut grpc = Grpc::new(api.channel(&TlsContext::plaintext()));
     grpc.ready().await.unwrap();
     let request = Request::new(Bytes::from_static(message));
     grpc.unary(request, path.parse().unwrap(), Raw).await.map(tonic::Response::into_inner)
@@ -72,7 +75,11 @@ pub(crate) async fn raw_call(api: &Endpoint, path: &'static str, message: &'stat
 /// Returns the full cluster map, ignoring its revision.
 async fn map_of(cluster: &Cluster) -> ClusterMap {
     let api = cluster.members.lock().unwrap()[0].api();
-    let mut stream = MapClient::new(api.channel()).watch(WatchRequest::default()).await.unwrap().into_inner();
+    let mut stream = MapClient::new(api.channel(&TlsContext::plaintext()))
+        .watch(WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     let Some(Event::Full(map)) = stream.message().await.unwrap().unwrap().event else { panic!("no full map") };
     ClusterMap { revision: 0, ..map }
 }
@@ -218,7 +225,10 @@ async fn whoever_belongs_to_another_cluster_is_told_so_by_every_service() {
         ($client:ident . $method:ident) => {{
             let mut request = Request::new(Default::default());
             request.metadata_mut().insert(status::CLUSTER_ID, another.to_string().parse().unwrap());
-            (stringify!($client.$method), $client::new(api.channel()).$method(request).await.err().unwrap())
+            (
+                stringify!($client.$method),
+                $client::new(api.channel(&TlsContext::plaintext())).$method(request).await.err().unwrap(),
+            )
         }};
     }
     for (what, error) in [
@@ -245,9 +255,9 @@ async fn whoever_belongs_to_another_cluster_is_told_so_by_every_service() {
         cluster_id: another.as_bytes().to_vec(),
         ..Default::default()
     };
-    let refused = DiscoveryClient::new(api.channel()).register(stranger).await.unwrap_err();
+    let refused = DiscoveryClient::new(api.channel(&TlsContext::plaintext())).register(stranger).await.unwrap_err();
     assert_eq!(status::reason(&refused), Some(Reason::WrongCluster));
-    let unnamed = AdminClient::new(api.channel()).list_domains(ListRequest::default()).await;
+    let unnamed = AdminClient::new(api.channel(&TlsContext::plaintext())).list_domains(ListRequest::default()).await;
     assert!(unnamed.is_ok(), "who does not know its cluster yet may ask");
     assert!(map_of(&cluster).await == before);
     cluster.stop().await;

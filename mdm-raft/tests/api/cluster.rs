@@ -4,7 +4,7 @@ use std::{sync::Mutex, time::Duration};
 
 use pflex_common::{
     mdm::{MdmClient, MdmError, Patience},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
     shutdown::Shutdown,
 };
 use pflex_mdm::{
@@ -40,7 +40,7 @@ impl Member {
     pub(crate) fn start(&mut self) {
         let shutdown = Shutdown::new();
         let config = MdmConfig::try_from(self.file.clone()).unwrap().with_links(self.links.clone());
-        let task = tokio::spawn(daemon::run(config, shutdown.clone()));
+        let task = tokio::spawn(daemon::run(config, TlsContext::plaintext(), shutdown.clone()));
         self.running = Some((shutdown, task));
     }
 
@@ -103,7 +103,8 @@ impl Cluster {
             member.start();
             members.push(member);
         }
-        let client = MdmClient::new("test", files.iter().map(|member| member.api.clone()).collect());
+        let client =
+            MdmClient::new("test", files.iter().map(|member| member.api.clone()).collect(), &TlsContext::plaintext());
         client.set_cluster(id);
         let cluster = Self { id, members: Mutex::new(members), client };
         cluster.create_domain("d").await.unwrap();
@@ -191,7 +192,7 @@ impl Cluster {
     pub(crate) async fn join_in_vain(&self, id: u64) -> DaemonError {
         let member = self.joining(id, self.client.members());
         let config = MdmConfig::try_from(member.file.clone()).unwrap();
-        daemon::run(config, Shutdown::new()).await.unwrap_err()
+        daemon::run(config, TlsContext::plaintext(), Shutdown::new()).await.unwrap_err()
     }
 
     pub(crate) fn joining(&self, id: u64, mdm: Vec<Endpoint>) -> Member {
@@ -243,7 +244,7 @@ impl Cluster {
 
 /// Waits until this member has caught up. A leader needs only a majority, so the last member may still be starting.
 async fn until_it_has_a_domain(api: &Endpoint) {
-    let mut admin = AdminClient::new(api.channel());
+    let mut admin = AdminClient::new(api.channel(&TlsContext::plaintext()));
     let stale = ListRequest { stale: true, ..Default::default() };
     while admin.list_domains(stale.clone()).await.map_or(0, |reply| reply.into_inner().domains.len()) == 0 {
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_common::{mdm::Connection, net::Endpoint};
+use pflex_common::{
+    mdm::Connection,
+    net::{Endpoint, TlsContext},
+};
 use pflex_mdm::raft::Links;
 use pflex_proto::{
     pb::{
@@ -74,7 +77,7 @@ async fn servers_leave_a_deposed_leader_before_the_new_one_takes_them_for_lost()
     }
 
     // The old leader has not seen a newer term, but must refuse all leader-only requests at once.
-    let client = pflex_common::mdm::MdmClient::new("test", vec![api]);
+    let client = pflex_common::mdm::MdmClient::new("test", vec![api], &TlsContext::plaintext());
     client.set_cluster(cluster.id);
     let connection = || client.leader_guess().1;
     let reason = |answer: Result<(), Status>| status::reason(&answer.expect_err("it leads nobody"));

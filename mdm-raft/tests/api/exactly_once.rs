@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::{
     pb::{
         ListEventsRequest, ListRequest, OpenClientRequest, RenameRequest, RequestId, TransferLeaderRequest, Volume,
@@ -240,7 +240,7 @@ async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
     for name in 0..CLIENTS {
         cluster.create_volume(&format!("c{name}-0"), GIB).await.unwrap();
         let session = open_session(&cluster, format!("client {name}")).await;
-        let members = apis.iter().map(|api| AdminClient::new(api.channel())).collect();
+        let members = apis.iter().map(|api| AdminClient::new(api.channel(&TlsContext::plaintext()))).collect();
         let rng = StdRng::seed_from_u64(seed.wrapping_add(1 + name as u64));
         let client = Client { name, session, members, rng, done: 0, late: 0, unanswered: 0 };
         clients.push(tokio::spawn(client.run(Arc::clone(&over))));

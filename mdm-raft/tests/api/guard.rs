@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_common::net::TlsContext;
 use pflex_mdm::daemon::Limits;
 use pflex_proto::{
     pb::{
@@ -42,7 +43,7 @@ async fn a_flood_is_answered_with_a_time_to_come_again_and_raft_does_not_notice(
     let leader = cluster.ports()[usize::try_from(before.leader).unwrap() - 1][0];
     let over = Arc::new(AtomicBool::new(false));
     let (done, refused) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let channel = pflex_common::net::Endpoint::new("127.0.0.1", leader.port()).channel();
+    let channel = pflex_common::net::Endpoint::new("127.0.0.1", leader.port()).channel(&TlsContext::plaintext());
     let flood: Vec<_> = (0..64)
         .map(|_| {
             let (over, done, refused, channel) = (over.clone(), done.clone(), refused.clone(), channel.clone());
@@ -170,9 +171,12 @@ async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody(
 async fn what_is_too_large_malformed_or_too_late_is_refused_before_the_log() {
     let cluster = Cluster::start(1).await;
     let api = cluster.members.lock().unwrap()[0].api();
-    let session = SessionsClient::new(api.channel()).open_client(OpenClientRequest { name: "x".into() }).await.unwrap();
+    let session = SessionsClient::new(api.channel(&TlsContext::plaintext()))
+        .open_client(OpenClientRequest { name: "x".into() })
+        .await
+        .unwrap();
     let request = RequestId { client_id: session.into_inner().client_id, sequence: 1, low_water: 1 };
-    let mut admin = AdminClient::new(api.channel());
+    let mut admin = AdminClient::new(api.channel(&TlsContext::plaintext()));
 
     let name = "x".repeat(1 << 20);
     let message = CreateDomainRequest { request: Some(request), name, if_not_exists: false };
@@ -180,10 +184,10 @@ async fn what_is_too_large_malformed_or_too_late_is_refused_before_the_log() {
     assert_eq!(status::reason(&large), Some(Reason::Invalid), "{large:?}");
     let proposals = vec![PgProposal::default(); 3 << 20];
     let message = ReconfigureRequest { proposals, ..Default::default() };
-    let large = PlacementClient::new(api.channel()).reconfigure(message).await.unwrap_err();
+    let large = PlacementClient::new(api.channel(&TlsContext::plaintext())).reconfigure(message).await.unwrap_err();
     assert_eq!(status::reason(&large), Some(Reason::Invalid), "{large:?}");
     let many = ReconfigureRequest { proposals: vec![PgProposal::default(); 20_000], ..Default::default() };
-    let many = PlacementClient::new(api.channel()).reconfigure(many).await.unwrap_err();
+    let many = PlacementClient::new(api.channel(&TlsContext::plaintext())).reconfigure(many).await.unwrap_err();
     assert!(matches!(status::reason(&many), Some(Reason::LimitReached | Reason::Invalid)), "{many:?}");
 
     for path in ["/pflex.v1.Admin/CreateVolume", "/pflex.v1.Map/Watch", "/pflex.v1.Tokens/Issue"] {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pflex_common::net::TlsContext;
 use pflex_proto::{
     pb::{MapUpdate, WatchRequest, map_client::MapClient, watch_reply::Event},
     status::{self, Reason},
@@ -18,7 +19,7 @@ async fn watchers_get_a_map_then_each_change_and_go_on_where_they_were() {
     cluster.create_pool("p", 8).await;
     let api = cluster.members.lock().unwrap()[0].api();
     let watch = |from_revision| {
-        let mut client = MapClient::new(api.channel());
+        let mut client = MapClient::new(api.channel(&TlsContext::plaintext()));
         let request = WatchRequest { from_revision, ..Default::default() };
         async move { client.watch(request).await.map(tonic::Response::into_inner) }
     };
@@ -73,7 +74,13 @@ async fn a_watch_ends_where_no_quorum_is_heard_of_and_not_before() {
     let mut streams = Vec::new();
     for member in [leader, (leader + 1) % 3] {
         let api = cluster.members.lock().unwrap()[member].api();
-        streams.push(MapClient::new(api.channel()).watch(WatchRequest::default()).await.unwrap().into_inner());
+        streams.push(
+            MapClient::new(api.channel(&TlsContext::plaintext()))
+                .watch(WatchRequest::default())
+                .await
+                .unwrap()
+                .into_inner(),
+        );
     }
     // An idle cluster with a quorum keeps its watches open. Five progress messages take over four seconds.
     for stream in &mut streams {
@@ -99,7 +106,7 @@ async fn a_watch_ends_where_no_quorum_is_heard_of_and_not_before() {
     let end = end.await.expect("it ends");
     assert_eq!((status::reason(&end), end.code()), (Some(Reason::NoQuorum), tonic::Code::Unavailable));
     let api = members[(leader + 1) % 3].api();
-    let again = MapClient::new(api.channel()).watch(WatchRequest::default()).await.unwrap_err();
+    let again = MapClient::new(api.channel(&TlsContext::plaintext())).watch(WatchRequest::default()).await.unwrap_err();
     assert_eq!(status::reason(&again), Some(Reason::NoQuorum));
     members[(leader + 1) % 3].stop().await;
 }

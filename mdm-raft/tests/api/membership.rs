@@ -9,7 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::{map, mdm::MdmError, net::Endpoint, shutdown::Shutdown};
+use pflex_common::{
+    map,
+    mdm::MdmError,
+    net::{Endpoint, TlsContext},
+    shutdown::Shutdown,
+};
 use pflex_mdm::daemon::DaemonError;
 use pflex_proto::{
     pb::{
@@ -203,7 +208,7 @@ async fn who_was_removed_is_told_and_disturbs_nobody() {
     cluster.remove(gone, false).await.unwrap();
     let term = cluster.status().await.term;
     let removed = cluster.take(gone);
-    let mut client = ClusterClient::new(removed.api().channel());
+    let mut client = ClusterClient::new(removed.api().channel(&TlsContext::plaintext()));
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
         let identity = client.identify(IdentifyRequest {}).await.unwrap().into_inner();
@@ -279,7 +284,7 @@ async fn clients_follow_the_members() {
 }
 
 pub(crate) async fn until_it_answers(api: &Endpoint) {
-    let mut client = ClusterClient::new(api.channel());
+    let mut client = ClusterClient::new(api.channel(&TlsContext::plaintext()));
     let deadline = Instant::now() + Duration::from_secs(20);
     while client.identify(IdentifyRequest {}).await.is_err() {
         assert!(Instant::now() < deadline, "{api} does not answer");

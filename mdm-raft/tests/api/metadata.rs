@@ -1,5 +1,6 @@
 //! Metadata commands are executed once, survive a leader change, and fail with clear errors.
 
+use pflex_common::net::TlsContext;
 use pflex_proto::{
     pb::{
         ComponentKind, CreateDomainRequest, CreateVolumeRequest, IssueTokensRequest, KeysRequest, ListRequest,
@@ -54,7 +55,7 @@ async fn followers_and_strangers_are_told_so() {
     let leader = cluster.status().await.leader;
     let apis: Vec<_> = cluster.members.lock().unwrap().iter().map(|member| member.api()).collect();
     for (id, api) in (1_u64..).zip(&apis) {
-        let mut admin = AdminClient::new(api.channel());
+        let mut admin = AdminClient::new(api.channel(&TlsContext::plaintext()));
         let listed = admin.list_domains(ListRequest::default()).await;
         let stale = admin.list_domains(ListRequest { stale: true, ..Default::default() }).await;
         assert!(stale.is_ok(), "any member answers a stale read: {stale:?}");

@@ -9,6 +9,7 @@ use std::{
 use pflex_common::{
     map,
     mdm::{MdmClient, MdmError, Patience},
+    net::TlsContext,
     shutdown::Shutdown,
 };
 use pflex_proto::{
@@ -64,7 +65,7 @@ async fn stopped(cluster: &Cluster, change: impl Fn(&Path)) {
 
 /// Returns an MDM client that identifies as a storage server and persists its state in `dir`.
 fn server(cluster: &Cluster, dir: &Path) -> MdmClient {
-    let client = MdmClient::with_memory("sds s1", cluster.client.members(), dir.join("mdms"));
+    let client = MdmClient::with_memory("sds s1", cluster.client.members(), dir.join("mdms"), &TlsContext::plaintext());
     client.set_cluster(cluster.id);
     client
 }
@@ -169,7 +170,12 @@ async fn older_mdms_serve_no_server_at_any_moment_of_their_start() {
     }
     let over = Shutdown::new();
     let askers = older.each_ref().map(|member| {
-        let asker = MdmClient::with_memory("sds s1", vec![member.api()], dir.path().join("mdms-of-one"));
+        let asker = MdmClient::with_memory(
+            "sds s1",
+            vec![member.api()],
+            dir.path().join("mdms-of-one"),
+            &TlsContext::plaintext(),
+        );
         asker.set_cluster(cluster.id);
         let over = over.clone();
         tokio::spawn(async move {
@@ -223,7 +229,7 @@ async fn a_member_with_older_files_helps_nobody_to_lead_who_lacks_what_servers_f
     members[0].start();
     members[2].start();
     for member in [&members[0], &members[2]] {
-        let alone = MdmClient::new("operator", vec![member.api()]);
+        let alone = MdmClient::new("operator", vec![member.api()], &TlsContext::plaintext());
         let knows = |status: ClusterStatus| status.reasons.iter().any(|reason| reason.why.contains("log entry"));
         while !stale(&alone).await.is_ok_and(knows) {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -251,7 +257,7 @@ async fn a_follower_with_older_files_is_filled_again_by_the_leader_that_it_had()
     back.start();
     cluster.create_domain("newer").await.unwrap();
     let newest = cluster.status().await.revision;
-    let alone = MdmClient::new("operator", vec![back.api()]);
+    let alone = MdmClient::new("operator", vec![back.api()], &TlsContext::plaintext());
     until_it_has(&alone, newest).await;
 
     back.stop().await;
@@ -286,7 +292,7 @@ async fn an_mdm_with_files_of_when_it_was_the_only_one_does_not_lead_by_itself()
     fs::remove_dir_all(&first.file.data_dir).unwrap();
     fs::rename(first.file.data_dir.with_extension("old"), &first.file.data_dir).unwrap();
     first.start();
-    let alone = MdmClient::new("operator", vec![first.api()]);
+    let alone = MdmClient::new("operator", vec![first.api()], &TlsContext::plaintext());
     until_it_has(&alone, newest).await;
     let taken = cluster.create_domain("newer").await.unwrap_err();
     assert_eq!(taken.reason(), Some(Reason::AlreadyExists), "what was acknowledged is there: {taken}");

@@ -1,6 +1,6 @@
 //! Component registration, and introductions, which only look up a component's id.
 
-use pflex_common::mdm::MdmError;
+use pflex_common::{mdm::MdmError, net::TlsContext};
 use pflex_proto::{
     pb::{
         ClusterMap, ComponentKind, MapUpdate, RegisterReply, RegisterRequest, WatchRequest,
@@ -39,7 +39,11 @@ async fn register(
 /// Returns the single member's map up to revision `at_least`: the full map and later updates, without their revisions.
 async fn map_of(cluster: &Cluster, at_least: u64) -> Vec<String> {
     let api = cluster.members.lock().unwrap()[0].api();
-    let mut stream = MapClient::new(api.channel()).watch(WatchRequest::default()).await.unwrap().into_inner();
+    let mut stream = MapClient::new(api.channel(&TlsContext::plaintext()))
+        .watch(WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     let (mut told, mut revision) = (Vec::new(), 0);
     loop {
         let reply = stream.message().await.unwrap().unwrap();

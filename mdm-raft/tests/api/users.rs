@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use pflex_common::mdm::{MdmClient, MdmError};
+use pflex_common::{
+    mdm::{MdmClient, MdmError},
+    net::TlsContext,
+};
 use pflex_proto::{
     bearer::Bearer,
     pb::{
@@ -44,7 +47,7 @@ impl Cluster {
 
     /// Returns a new client that authenticates with `token`.
     async fn with_token(&self, token: &str) -> MdmClient {
-        let client = MdmClient::new("a program", self.client.members());
+        let client = MdmClient::new("a program", self.client.members(), &TlsContext::plaintext());
         client.set_token(Some(&token.parse().unwrap())).await;
         client
     }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::{
     pb::{
         TransferLeaderRequest, WatchReply, WatchRequest, cluster_client::ClusterClient, map_client::MapClient,
@@ -44,7 +44,7 @@ pub(crate) async fn open_when_there(api: &Endpoint, from_revision: u64) -> Strea
 
 async fn open(api: &Endpoint, from_revision: u64) -> Result<Streaming<WatchReply>, Status> {
     let request = WatchRequest { from_revision, ..Default::default() };
-    MapClient::new(api.channel()).watch(request).await.map(tonic::Response::into_inner)
+    MapClient::new(api.channel(&TlsContext::plaintext())).watch(request).await.map(tonic::Response::into_inner)
 }
 
 /// Watches one member into `history`, resuming after each disconnect, until revision `goal` is reached.
@@ -298,7 +298,7 @@ async fn what_a_change_costs_with_two_thousand_watchers() {
     let seen = Arc::new(AtomicU64::new(0));
     let lists = Instant::now();
     for _ in 0..WATCHERS / 64 {
-        let channel = api.channel();
+        let channel = api.channel(&TlsContext::plaintext());
         for _ in 0..64 {
             let (seen, channel) = (Arc::clone(&seen), channel.clone());
             clients.spawn(async move {

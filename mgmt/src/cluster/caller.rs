@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use pflex_common::mdm::{Connection, MdmClient, MdmError, Patience, RequestId};
+use pflex_common::{
+    mdm::{Connection, MdmClient, MdmError, Patience, RequestId},
+    net::TlsContext,
+};
 use pflex_proto::{bearer::Bearer, status::Reason};
 use tonic::{Response, Status};
 
@@ -35,6 +38,10 @@ impl Caller {
         let viewer = Self { mdm, patience: Patience::within(PATIENCE) };
         viewer.carry(token).await;
         viewer
+    }
+
+    pub(crate) fn tls(&self) -> &TlsContext {
+        self.mdm.tls()
     }
 
     /// Replaces the access token.

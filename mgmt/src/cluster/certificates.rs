@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
-use pflex_common::net::{Endpoint, identity, server_name};
+use pflex_common::net::{Endpoint, TlsContext, server_name};
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -82,6 +82,7 @@ pub(super) enum Seen {
 /// Probes certificates in the background, so that polls of the cluster never wait.
 pub(crate) struct CertificateReader {
     own: (String, Endpoint),
+    tls: TlsContext,
     looked_at: Option<Instant>,
     looking: Option<JoinHandle<Vec<(String, Seen)>>>,
     latest: Certificates,
@@ -89,9 +90,9 @@ pub(crate) struct CertificateReader {
 
 impl CertificateReader {
     /// `name` is the console's, and `listen` its own port.
-    pub(crate) fn new(name: &str, listen: &Endpoint) -> Self {
+    pub(crate) fn new(name: &str, listen: &Endpoint, tls: &TlsContext) -> Self {
         let own = (format!("console {name}"), listen.on_this_host());
-        Self { own, looked_at: None, looking: None, latest: Certificates::default() }
+        Self { own, tls: tls.clone(), looked_at: None, looking: None, latest: Certificates::default() }
     }
 
     /// Returns the latest results, and starts a new scan if one is due.
@@ -105,7 +106,7 @@ impl CertificateReader {
             self.looked_at = Some(Instant::now());
             let mut ports = ports(reading);
             ports.push(self.own.clone());
-            self.looking = Some(tokio::spawn(look_at(ports)));
+            self.looking = Some(tokio::spawn(look_at(ports, self.tls.clone())));
         }
         self.latest.clone()
     }
@@ -123,15 +124,16 @@ fn ports(reading: &Reading) -> Vec<(String, Endpoint)> {
     all.filter_map(|(object, address)| Some((object, address?.parse().ok()?))).take(MOST_PORTS).collect()
 }
 
-async fn look_at(ports: Vec<(String, Endpoint)>) -> Vec<(String, Seen)> {
-    let looks = ports.into_iter().map(|(object, endpoint)| async move { (object, seen_at(&endpoint).await) });
+async fn look_at(ports: Vec<(String, Endpoint)>, tls: TlsContext) -> Vec<(String, Seen)> {
+    let tls = &tls;
+    let looks = ports.into_iter().map(|(object, endpoint)| async move { (object, seen_at(&endpoint, tls).await) });
     stream::iter(looks).buffer_unordered(AT_ONCE).collect().await
 }
 
-async fn seen_at(endpoint: &Endpoint) -> Seen {
+async fn seen_at(endpoint: &Endpoint, tls: &TlsContext) -> Seen {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let look = Arc::new(Look { provider, shown: Mutex::default() });
-    let greeted = tokio::time::timeout(ANSWER_TIME, greet(endpoint, &look)).await;
+    let greeted = tokio::time::timeout(ANSWER_TIME, greet(endpoint, &look, tls)).await;
     // A presented certificate counts even if the connection then failed.
     if let Some(shown) = look.shown.lock().expect("no code panics while it holds this lock").take() {
         let Ok((_, certificate)) = parse_x509_certificate(&shown) else { return Seen::None };
@@ -150,13 +152,13 @@ async fn seen_at(endpoint: &Endpoint) -> Seen {
 }
 
 /// Completes a TLS handshake and closes. The peer would record an aborted handshake as a rejected caller.
-async fn greet(endpoint: &Endpoint, look: &Arc<Look>) -> io::Result<()> {
+async fn greet(endpoint: &Endpoint, look: &Arc<Look>, tls: &TlsContext) -> io::Result<()> {
     let config = ClientConfig::builder_with_provider(Arc::clone(&look.provider)).with_safe_default_protocol_versions();
     let verifier = Arc::clone(look) as Arc<dyn ServerCertVerifier>;
     let config = config.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = config.with_no_client_auth();
     // Some ports require a client certificate of the cluster.
-    if let Some(own) = identity::client_config() {
+    if let Some(own) = tls.sds_client_config() {
         config.client_auth_cert_resolver = Arc::clone(&own.client_auth_cert_resolver);
     }
     let stream = endpoint.connect().await?;
@@ -244,7 +246,7 @@ mod tests {
             drop(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await);
         });
         tokio::spawn(async move { drop(dead.accept().await.unwrap()) });
-        let mut seen = look_at(ports.to_vec()).await;
+        let mut seen = look_at(ports.to_vec(), TlsContext::plaintext()).await;
         seen.sort_by(|(one, _), (other, _)| one.cmp(other));
         let ended = Seen::Until { from_ms: 978_307_200_000, until_ms: 980_899_200_000 };
         assert_eq!(seen.into_iter().map(|(_, seen)| seen).collect::<Vec<_>>(), [ended, Seen::None, Seen::Silence]);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pflex_common::net::TlsContext;
 use pflex_proto::pb::{SdsRow, SdsStats, SdsStatsRequest, sds_management_client::SdsManagementClient};
 
 use super::ports::Ports;
@@ -20,11 +21,11 @@ pub(super) struct FillReader {
 }
 
 impl FillReader {
-    pub(super) async fn read(&mut self, servers: &[SdsRow]) -> Fill {
+    pub(super) async fn read(&mut self, servers: &[SdsRow], tls: &TlsContext) -> Fill {
         let alive = servers.iter().filter_map(|row| row.sds.as_ref()).filter(|sds| sds.alive);
         let whom = alive.filter_map(|sds| Some((sds.name.as_str(), sds.addresses.as_ref()?)));
         let ask = async |channel| SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await;
-        let answers = self.ports.ask(whom, ask).await;
+        let answers = self.ports.ask(whom, tls, ask).await;
         answers.said.iter().flat_map(|(_, stats)| fill_of(stats)).collect()
     }
 }

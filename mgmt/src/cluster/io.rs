@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use pflex_common::histogram::Snapshot;
+use pflex_common::{histogram::Snapshot, net::TlsContext};
 use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
 
 use super::ports::{Answers, Ports};
@@ -62,11 +62,11 @@ pub(crate) struct IoReader {
 }
 
 impl IoReader {
-    pub(crate) async fn read(&mut self, clients: &[SdcRow]) -> Io {
+    pub(crate) async fn read(&mut self, clients: &[SdcRow], tls: &TlsContext) -> Io {
         let active = clients.iter().filter(|row| row.status == "ACTIVE").filter_map(|row| row.sdc.as_ref());
         let whom = active.filter_map(|sdc| Some((sdc.name.as_str(), sdc.addresses.as_ref()?)));
         let ask = async |channel| SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await;
-        let answers = self.ports.ask(whom, ask).await;
+        let answers = self.ports.ask(whom, tls, ask).await;
         if self.latencies.len() > MOST_COUNTED {
             self.latencies.clear();
         }

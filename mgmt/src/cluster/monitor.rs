@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 use pflex_common::{
     map,
     mdm::{MdmClient, MdmError},
+    net::TlsContext,
     shutdown::Shutdown,
     telemetry,
 };
@@ -82,8 +83,9 @@ struct Meter {
 }
 
 impl Meter {
-    async fn read(&mut self, reading: &Reading) -> Measured {
-        let (io, fill) = tokio::join!(self.clients.read(&reading.clients), self.servers.read(&reading.servers));
+    async fn read(&mut self, reading: &Reading, tls: &TlsContext) -> Measured {
+        let (io, fill) =
+            tokio::join!(self.clients.read(&reading.clients, tls), self.servers.read(&reading.servers, tls));
         Measured { io, fill: Arc::new(fill) }
     }
 }
@@ -180,8 +182,9 @@ impl Monitor {
             {
                 sampled = Some(Instant::now());
                 let reading = Arc::clone(&reading);
+                let tls = caller.tls().clone();
                 measuring.spawn(async move {
-                    let measured = meter.read(&reading).await;
+                    let measured = meter.read(&reading, &tls).await;
                     (meter, measured)
                 });
             }
@@ -316,7 +319,7 @@ mod tests {
     async fn a_time_in_which_nobody_answered_is_part_of_the_history() {
         let store = Store::in_memory();
         let monitor = Monitor::new(store.clone(), Ledger::new(Vec::new(), 1), mpsc::channel(8).0);
-        let nobody = Caller::console(MdmClient::new("mgmt1".to_owned(), Vec::new()));
+        let nobody = Caller::console(MdmClient::new("mgmt1".to_owned(), Vec::new(), &TlsContext::plaintext()));
         monitor.silent(&nobody, "no MDM leader answers".to_owned()).await;
         let points = store.points(TIERS[0], Metric::Health, 0).await.unwrap();
         assert_eq!(points.iter().map(|point| point.most).collect::<Vec<_>>(), [UNANSWERED]);

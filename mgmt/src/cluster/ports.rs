@@ -4,7 +4,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use futures::{StreamExt as _, stream};
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::pb::Addresses;
 use tonic::{Response, Status, transport::Channel};
 
@@ -31,6 +31,7 @@ impl<const MOST: usize> Ports<MOST> {
     pub(super) async fn ask<T, F>(
         &mut self,
         whom: impl Iterator<Item = (&str, &Addresses)>,
+        tls: &TlsContext,
         call: impl Fn(Channel) -> F,
     ) -> Answers<T>
     where
@@ -39,7 +40,7 @@ impl<const MOST: usize> Ports<MOST> {
         let mut asking = Vec::new();
         for (name, addresses) in whom.take(MOST) {
             let Ok(endpoint) = addresses.management.parse::<Endpoint>() else { continue };
-            let channel = self.channels.entry(addresses.management.clone()).or_insert_with(|| endpoint.channel());
+            let channel = self.channels.entry(addresses.management.clone()).or_insert_with(|| endpoint.channel(tls));
             let (name, answer) = (name.to_owned(), call(channel.clone()));
             asking.push(async move {
                 let answer = tokio::time::timeout(ANSWER_TIME, answer).await;

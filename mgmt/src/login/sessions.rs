@@ -11,7 +11,7 @@ use std::{
 
 use pflex_common::{
     mdm::{MdmClient, MdmError},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
     bearer::Bearer,
@@ -111,6 +111,7 @@ pub(crate) struct Sessions {
     name: String,
     members: Vec<Endpoint>,
     idle: Duration,
+    tls: TlsContext,
 }
 
 impl Sessions {
@@ -120,10 +121,20 @@ impl Sessions {
         name: String,
         members: Vec<Endpoint>,
         idle: Duration,
+        tls: &TlsContext,
     ) -> Result<Self, StoreError> {
         let rows = store.sessions().await?;
         let logins = Semaphore::new(MOST_LOGINS);
-        let sessions = Self { open: Mutex::default(), programs: Mutex::default(), logins, store, name, members, idle };
+        let sessions = Self {
+            open: Mutex::default(),
+            programs: Mutex::default(),
+            logins,
+            store,
+            name,
+            members,
+            idle,
+            tls: tls.clone(),
+        };
         for row in rows {
             if let Some(session) = Session::new(row, sessions.client()).await {
                 sessions.all().insert(session.hash, Arc::new(session));
@@ -264,7 +275,7 @@ impl Sessions {
 
     /// Creates an MDM client. Each user has their own, because cluster events name the user who opened it.
     fn client(&self) -> MdmClient {
-        MdmClient::new(self.name.clone(), self.members.clone())
+        MdmClient::new(self.name.clone(), self.members.clone(), &self.tls)
     }
 
     fn programs(&self) -> std::sync::MutexGuard<'_, Vec<(Bearer, Program)>> {
@@ -312,7 +323,15 @@ mod tests {
         let now_ms = show::now_ms();
         store.put_session(row("busy", now_ms - 50_000)).await.unwrap();
         store.put_session(row("idle", now_ms - 70_000)).await.unwrap();
-        let open = Sessions::open(store.clone(), "mgmt1".into(), Vec::new(), Duration::from_secs(60)).await.unwrap();
+        let open = Sessions::open(
+            store.clone(),
+            "mgmt1".into(),
+            Vec::new(),
+            Duration::from_secs(60),
+            &TlsContext::plaintext(),
+        )
+        .await
+        .unwrap();
         assert_eq!(
             open.find("busy", false).await.unwrap().seen_at_ms(),
             now_ms - 50_000,

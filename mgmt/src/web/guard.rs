@@ -15,7 +15,7 @@ use axum::{
     serve::{IncomingStream, Listener},
 };
 use futures::Stream as _;
-use pflex_common::net::{ConnectionLimits, Guarded, Https, Incoming, Peer, incoming_within};
+use pflex_common::net::{ConnectionLimits, Guarded, Https, Incoming, Peer, TlsContext, incoming_within};
 use tokio::net::TcpListener;
 
 use super::App;
@@ -114,10 +114,10 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn of(listener: TcpListener, https: Https) -> std::io::Result<Self> {
+    pub(crate) fn of(listener: TcpListener, https: Https, tls: &TlsContext) -> std::io::Result<Self> {
         let address = listener.local_addr()?;
         Ok(Self {
-            incoming: incoming_within(listener, ConnectionLimits::of(MOST_CONNECTIONS)).with_https(https),
+            incoming: incoming_within(listener, ConnectionLimits::of(MOST_CONNECTIONS), tls).with_https(https),
             address,
         })
     }

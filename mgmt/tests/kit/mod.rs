@@ -10,7 +10,10 @@ use std::{
     },
 };
 
-use pflex_common::{net::Endpoint, shutdown::Shutdown};
+use pflex_common::{
+    net::{Endpoint, TlsContext},
+    shutdown::Shutdown,
+};
 use pflex_mgmt::ConfigFile;
 use pflex_proto::{
     bearer::Bearer,
@@ -220,7 +223,7 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
         idle_timeout_s: 600,
         key_file: None,
     };
-    tokio::spawn(pflex_mgmt::run(config.validate().unwrap(), shutdown.clone()));
+    tokio::spawn(pflex_mgmt::run(config.validate().unwrap(), TlsContext::plaintext(), shutdown.clone()));
     let console = Console { url: format!("http://127.0.0.1:{port}"), users: users.unwrap_or_default(), dir, shutdown };
     while tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_err() {
         tokio::task::yield_now().await;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use pflex_common::histogram::{Histogram, Snapshot};
-use pflex_common::net::incoming;
+use pflex_common::net::Incoming;
 use pflex_common::shutdown::Shutdown;
 use pflex_common::telemetry::logs;
 use pflex_common::telemetry::metrics::{Observer, observe};
@@ -14,7 +14,6 @@ use pflex_common::telemetry::rpc::ServerLayer;
 use pflex_proto::ids::SdcId;
 use pflex_proto::pb::sdc_management_server::{SdcManagement, SdcManagementServer};
 use pflex_proto::pb::{DESCRIPTORS, Latency, LatencyBucket, SdcStats, SdcStatsRequest, VolumeStats};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -43,12 +42,17 @@ pub(super) async fn serving(reporter: &HealthReporter) {
 }
 
 /// Serves health and the log's filter, on the control plane.
-pub(super) async fn serve_health(listener: TcpListener, health: HealthServer<impl Health>, shutdown: Shutdown) {
+pub(super) async fn serve_health(
+    incoming: Incoming,
+    reporter: logs::Reporter,
+    health: HealthServer<impl Health>,
+    shutdown: Shutdown,
+) {
     let served = Server::builder()
         .layer(ServerLayer::default())
         .add_service(health)
-        .add_service(logs::service())
-        .serve_with_incoming_shutdown(incoming(listener), shutdown.cancelled_owned());
+        .add_service(logs::service(reporter))
+        .serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned());
     if let Err(error) = served.await {
         error!(%error, "the control plane stopped");
     }
@@ -56,7 +60,7 @@ pub(super) async fn serve_health(listener: TcpListener, health: HealthServer<imp
 
 /// Serves health, counters, reflection and the HTTP pages on the management plane.
 pub(super) async fn serve(
-    listener: TcpListener,
+    incoming: Incoming,
     health: HealthServer<impl Health>,
     management: Management,
     shutdown: Shutdown,
@@ -73,7 +77,7 @@ pub(super) async fn serve(
         .add_service(health)
         .add_service(management)
         .add_service(reflection)
-        .serve_with_incoming_shutdown(incoming(listener).with_pages(pages), shutdown.cancelled_owned());
+        .serve_with_incoming_shutdown(incoming.with_pages(pages), shutdown.cancelled_owned());
     if let Err(error) = served.await {
         error!(%error, "the management plane stopped");
     }

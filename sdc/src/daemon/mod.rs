@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use pflex_common::net;
+use pflex_common::net::{self, TlsContext};
 use pflex_common::shutdown::Shutdown;
 use pflex_common::tls::TlsError;
 use pflex_proto::ids::ClusterId;
@@ -100,8 +100,8 @@ pub enum SdcError {
 /// See [`SdcError`]; the process should end with its message.
 ///
 /// Boxed, so that the whole process is compiled with its own crate and not again with whoever runs it.
-pub fn run(config: SdcConfig, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdcError>> {
-    Box::pin(serve::serve(config, None, shutdown))
+pub fn run(config: SdcConfig, tls: TlsContext, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdcError>> {
+    Box::pin(serve::serve(config, tls, None, shutdown))
 }
 
 /// What an SDC inside an application's process has in place of data threads and NBD.
@@ -119,8 +119,9 @@ pub struct Embedding {
 /// See [`SdcError`]. Unlike the daemon it does not wait for an operator to add its name to the cluster.
 pub fn run_embedded(
     config: SdcConfig,
+    tls: TlsContext,
     embedding: Embedding,
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<(), SdcError>> {
-    Box::pin(serve::serve(config, Some(embedding), shutdown))
+    Box::pin(serve::serve(config, tls, Some(embedding), shutdown))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use pflex_common::clock::MonotonicTime;
 use pflex_common::map;
 use pflex_common::mdm::MdmClient;
-use pflex_common::net;
+use pflex_common::net::{self, TlsContext};
 use pflex_common::registration::Takeover;
 use pflex_common::shutdown::Shutdown;
 use pflex_common::telemetry;
@@ -34,7 +34,12 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// How long to wait for an MDM before starting from the cache. Longer than most elections.
 const RESUME_AFTER: Duration = Duration::from_secs(1);
 
-pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutdown: Shutdown) -> Result<(), SdcError> {
+pub(super) async fn serve(
+    config: SdcConfig,
+    tls: TlsContext,
+    embedding: Option<Embedding>,
+    shutdown: Shutdown,
+) -> Result<(), SdcError> {
     // A child token, because a superseded process shuts itself down.
     let shutdown = shutdown.child_token();
     telemetry::describe(telemetry::INSTANCE, &config.name);
@@ -63,9 +68,15 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
 
     // Remembers the members: the configured ones may all have been replaced when this process starts again.
     let memory = config.data_dir.join("mdms");
-    let client = MdmClient::with_memory(format!("sdc {}", config.name), config.mdm.clone(), memory);
+    let client = MdmClient::with_memory(format!("sdc {}", config.name), config.mdm.clone(), memory, &tls);
     let (health, health_service) = management::health().await;
-    let management_task = tokio::spawn(management::serve_health(control, health_service.clone(), shutdown.clone()));
+    let reporter = telemetry::logs::Reporter::new(ComponentKind::Sdc, config.name.clone(), config.mdm.clone(), &tls);
+    let management_task = tokio::spawn(management::serve_health(
+        net::incoming(control, &tls),
+        reporter,
+        health_service.clone(),
+        shutdown.clone(),
+    ));
 
     let (identity, kept) = tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
@@ -79,7 +90,7 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
         first = watcher.wait_for(Option::is_some) => if first.is_err() { return Ok(()) },
     }
     let keeper = Arc::new(TokenKeeper::default());
-    let engine = engine(&config, identity, &data);
+    let engine = engine(&config, &tls, identity, &data);
     let volumes = Arc::new(MappedVolumes::new(engine, Arc::clone(&keeper), identity.sdc, keys.clone()));
     if let Some(kept) = &kept {
         kept.tokens().for_each(|token| keeper.resume(token));
@@ -105,7 +116,7 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
     others.push(management_task);
     others.push(tokio::spawn(keys.follow(shutdown.clone())));
 
-    let server = nbd_server(&config, certificates, Arc::clone(&volumes));
+    let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
     let rates = rates::Rates::default();
     others.push(tokio::spawn(rates.clone().follow(Arc::clone(&volumes), shutdown.clone())));
     let told = management::Management {
@@ -118,7 +129,12 @@ pub(super) async fn serve(config: SdcConfig, embedding: Option<Embedding>, shutd
         missing,
     };
     let _published = told.publish();
-    others.push(tokio::spawn(management::serve(management, health_service, told, shutdown.clone())));
+    others.push(tokio::spawn(management::serve(
+        net::incoming(management, &tls),
+        health_service,
+        told,
+        shutdown.clone(),
+    )));
 
     let mut serving =
         Vec::from_iter(nbd.map(|nbd| data.runtime().spawn(server.clone().serve_tcp(nbd, shutdown.clone()))));
@@ -221,13 +237,14 @@ async fn kept_if_nobody_answers(client: &MdmClient, config: &SdcConfig, state: &
     }
 }
 
-fn engine(config: &SdcConfig, identity: Identity, data: &DataPlane) -> Arc<Engine> {
+fn engine(config: &SdcConfig, tls: &TlsContext, identity: Identity, data: &DataPlane) -> Arc<Engine> {
     let patience = Patience { io_deadline: config.io_deadline, full_wait: config.full_wait, ..Patience::default() };
-    data.enter(|| Engine::new(identity, patience, Arc::new(Routes::default()), Marks::in_dir(config.data_dir.clone())))
+    data.enter(|| Engine::new(identity, patience, Arc::new(Routes::new(tls)), Marks::in_dir(config.data_dir.clone())))
 }
 
 fn nbd_server(
     config: &SdcConfig,
+    tls: &TlsContext,
     certificates: Option<Arc<ServerConfig>>,
     volumes: Arc<MappedVolumes>,
 ) -> NbdServer<MappedVolumes> {
@@ -235,6 +252,7 @@ fn nbd_server(
         drain_timeout: DRAIN,
         busy_poll: config.busy_poll,
         own_user_only: config.nbd_own_user_only,
+        trust_loopback: tls.trusts_loopback(),
         ..ServerLimits::default()
     };
     let server = NbdServer::new(volumes, limits);

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{PoisonError, RwLock};
 
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::ids::{DeviceId, Epoch, PgId, SdsId, VolatilityId};
 use pflex_proto::pg::PgConfig;
 use tokio::sync::watch;
@@ -35,15 +35,19 @@ struct Table {
 pub struct Routes {
     table: RwLock<Table>,
     changes: watch::Sender<u64>,
-}
-
-impl Default for Routes {
-    fn default() -> Self {
-        Self { table: RwLock::default(), changes: watch::Sender::new(0) }
-    }
+    tls: TlsContext,
 }
 
 impl Routes {
+    /// Creates an empty table, whose addresses are dialed with `tls`.
+    pub fn new(tls: &TlsContext) -> Self {
+        Self { table: RwLock::default(), changes: watch::Sender::new(0), tls: tls.clone() }
+    }
+
+    pub(super) const fn tls(&self) -> &TlsContext {
+        &self.tls
+    }
+
     /// Replaces the table with the PG configurations and device addresses of a cluster map. Keeps routes with a newer
     /// epoch.
     pub fn replace<'a>(
@@ -129,7 +133,7 @@ mod tests {
 
     #[test]
     fn an_older_map_does_not_undo_what_an_sds_answered() {
-        let routes = Routes::default();
+        let routes = Routes::new(&TlsContext::plaintext());
         routes.replace([&config(3, 1)], []);
         let mut changes = routes.subscribe();
         assert!(routes.learn(&config(5, 2)) && changes.has_changed().unwrap());
@@ -144,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_group_the_map_dropped_is_gone() {
-        let routes = Routes::default();
+        let routes = Routes::new(&TlsContext::plaintext());
         routes.replace([&config(3, 1)], []);
         routes.replace([], []);
         assert!(routes.route(PgId::default()).is_none() && !routes.learn(&config(9, 1)));

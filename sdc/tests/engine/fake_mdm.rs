@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use pflex_common::net::{Endpoint, incoming};
+use pflex_common::net::{Endpoint, TlsContext, incoming};
 use pflex_proto::ids::{ClusterId, ProcessId, SdcId, TokenId, VolumeId};
 use pflex_proto::pb;
 use pflex_proto::status::{Reason, status};
@@ -165,7 +165,7 @@ pub(crate) async fn start_mdm(cluster: &FakeCluster) -> (FakeMdm, Endpoint) {
         .add_service(pb::discovery_server::DiscoveryServer::new(mdm.clone()))
         .add_service(pb::map_server::MapServer::new(mdm.clone()))
         .add_service(pb::tokens_server::TokensServer::new(mdm.clone()));
-    tokio::spawn(server.serve_with_incoming(incoming(listener)));
+    tokio::spawn(server.serve_with_incoming(incoming(listener, &TlsContext::plaintext())));
     (mdm, endpoint)
 }
 

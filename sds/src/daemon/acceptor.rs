@@ -80,7 +80,7 @@ fn speaks_for(member: &Member, greeted: &Peer) -> bool {
 
 async fn greet(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
     let greeting = async {
-        let mut reader = FrameReader::new(accept_data(stream).await?);
+        let mut reader = FrameReader::new(accept_data(stream, server.client.tls()).await?);
         let frame = reader.next().await?;
         anyhow::Ok((reader, frame))
     };

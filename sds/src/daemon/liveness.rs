@@ -420,12 +420,12 @@ mod tests {
         let serving = tonic::transport::Server::builder()
             .add_service(pb::liveness_server::LivenessServer::new(mdm.clone()))
             .add_service(pb::tokens_server::TokensServer::new(mdm.clone()));
-        let serving = tokio::spawn(serving.serve_with_incoming(net::incoming(listener)));
+        let serving = tokio::spawn(serving.serve_with_incoming(net::incoming(listener, &net::TlsContext::plaintext())));
         let server = Arc::new(Server {
             name: "sds1".into(),
             id: pflex_proto::ids::SdsId(1),
             process: Default::default(),
-            client: MdmClient::new("test", vec![endpoint]),
+            client: MdmClient::new("test", vec![endpoint], &net::TlsContext::plaintext()),
             roster: super::super::roster::Roster::new(Vec::new(), Vec::new()),
             started: std::time::Instant::now(),
             takeover: Takeover::default(),

@@ -30,7 +30,13 @@ mod watchdog;
 use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Instant};
 
 use futures::future::BoxFuture;
-use pflex_common::{durable::DurableError, mdm::MdmClient, net, registration::Takeover, shutdown::Shutdown};
+use pflex_common::{
+    durable::DurableError,
+    mdm::MdmClient,
+    net::{self, TlsContext},
+    registration::Takeover,
+    shutdown::Shutdown,
+};
 use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceUuid, ProcessId, SdsId};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
@@ -187,7 +193,12 @@ struct Carried {
 /// See [`SdsError`]; the process should exit with its message.
 ///
 /// The future is boxed so that the daemon is compiled once, in this crate, and not again in each caller.
-pub fn run(mut config: SdsConfig, mut reload: Reload, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdsError>> {
+pub fn run(
+    mut config: SdsConfig,
+    tls: TlsContext,
+    mut reload: Reload,
+    shutdown: Shutdown,
+) -> BoxFuture<'static, Result<(), SdsError>> {
     if !pflex_proto::token::IS_CHECKED {
         warn!("benchmark build: authorisation is disabled, so any client can read and write every volume");
     }
@@ -196,7 +207,7 @@ pub fn run(mut config: SdsConfig, mut reload: Reload, shutdown: Shutdown) -> Box
             Carried { entries: config.devices.clone(), emptied: BTreeSet::new(), pause: reopen::Pause::default() };
         loop {
             config.devices.clone_from(&carried.entries);
-            match serve::serve(config.clone(), &mut reload, shutdown.clone(), &mut carried).await? {
+            match serve::serve(config.clone(), &tls, &mut reload, shutdown.clone(), &mut carried).await? {
                 Ended::Stopped => return Ok(()),
                 Ended::Waited(why) => warn!(sds = %config.name, why, "retrying the refused devices"),
                 Ended::Stuck(why) => error!(sds = %config.name, why, "reopening all devices"),

@@ -4,7 +4,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use pflex_common::{
-    net,
+    net::{self, TlsContext},
     telemetry::{logs, pages::Pages, rpc::ServerLayer},
 };
 use pflex_proto::pb::{self, sds_management_server::SdsManagementServer};
@@ -30,7 +30,13 @@ pub(super) struct Plane {
 
 impl Plane {
     /// Serves gRPC `routes` on a port, with the common limits, and `pages` to plain HTTP clients.
-    fn serve(name: &'static str, listener: TcpListener, routes: Routes, pages: Option<Pages>) -> io::Result<Self> {
+    fn serve(
+        name: &'static str,
+        listener: TcpListener,
+        tls: TlsContext,
+        routes: Routes,
+        pages: Option<Pages>,
+    ) -> io::Result<Self> {
         // The listener moves to the new thread's reactor.
         let listener = listener.into_std()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -38,7 +44,7 @@ impl Plane {
         let serving = move || {
             runtime.block_on(async move {
                 let served = async {
-                    let incoming = net::incoming(TcpListener::from_std(listener)?);
+                    let incoming = net::incoming(TcpListener::from_std(listener)?, &tls);
                     let incoming = match pages {
                         Some(pages) => incoming.with_pages(pages),
                         None => incoming,
@@ -82,6 +88,7 @@ fn limited() -> Grpc {
 /// Starts serving the control and management ports.
 pub(super) async fn serve(
     server: Arc<Server>,
+    log_reporter: logs::Reporter,
     control: TcpListener,
     management: TcpListener,
 ) -> io::Result<[Plane; 2]> {
@@ -97,9 +104,10 @@ pub(super) async fn serve(
         let server = Arc::downgrade(&server);
         move || server.upgrade().map(|server| health::of(&server)).unwrap_or_default()
     });
+    let tls = server.client.tls().clone();
     let managed = routes(health.clone()).add_service(SdsManagementServer::new(Management(server)));
     Ok([
-        Plane::serve("control", control, routes(health).add_service(logs::service()), None)?,
-        Plane::serve("management", management, managed, Some(pages))?,
+        Plane::serve("control", control, tls.clone(), routes(health).add_service(logs::service(log_reporter)), None)?,
+        Plane::serve("management", management, tls, managed, Some(pages))?,
     ])
 }

@@ -242,6 +242,7 @@ impl Newcomers<'_> {
             opened_at,
             registered,
             busy_poll: self.config.busy_poll,
+            tls: self.server.client.tls().clone(),
             reports: self.reports.clone(),
         };
         let handle = common.start(id, open)?;

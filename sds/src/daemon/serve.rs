@@ -11,7 +11,7 @@ use pflex_common::{
     clock::MonotonicTime,
     map,
     mdm::{MdmClient, Patience},
-    net,
+    net::{self, TlsContext},
     registration::{Takeover, reachable_at},
     shutdown::Shutdown,
     telemetry,
@@ -46,6 +46,7 @@ const CONFIRM_POLL: Duration = Duration::from_millis(10);
 /// Serves until `shutdown`, or until all devices must be reopened.
 pub(super) async fn serve(
     config: SdsConfig,
+    tls: &TlsContext,
     reload: &mut Reload,
     shutdown: Shutdown,
     Carried { entries, emptied, pause }: &mut Carried,
@@ -54,7 +55,7 @@ pub(super) async fn serve(
     let process = ProcessId(uuid::Uuid::new_v4());
     let ports = Ports::take(&config).await?;
     pflex_common::startup::announce_listening();
-    let Known { mut identity, client, without_dir } = Known::find(&config, emptied).await?;
+    let Known { mut identity, client, without_dir } = Known::find(&config, tls, emptied).await?;
     let addresses = ports.addresses(&config);
     let registration = Registration { config: &config, client: &client, process, addresses, offered_to: 0.into() };
 
@@ -73,6 +74,7 @@ pub(super) async fn serve(
         opened_at,
         registered,
         busy_poll: config.busy_poll,
+        tls: tls.clone(),
         reports: reports.clone(),
     };
     let handles = start_devices(&config.name, common, ids, open)?;
@@ -111,7 +113,8 @@ pub(super) async fn serve(
         entries,
         emptied,
     };
-    let planes = planes::serve(Arc::clone(&server), ports.control, ports.management).await;
+    let reporter = telemetry::logs::Reporter::new(ComponentKind::Sds, config.name.clone(), config.mdm.clone(), tls);
+    let planes = planes::serve(Arc::clone(&server), reporter, ports.control, ports.management).await;
     let planes = planes.map_err(SdsError::Threads)?;
     let mut anew = None;
     let superseded = tokio::select! {
@@ -170,7 +173,7 @@ struct Known {
 }
 
 impl Known {
-    async fn find(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
+    async fn find(config: &SdsConfig, tls: &TlsContext, emptied: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
         let looking = (config.clone(), emptied.clone());
         let looking = tokio::task::spawn_blocking(move || devices::without_data_dir(&looking.0, &looking.1));
         let without_dir = looking.await.expect("inspecting the devices does not panic");
@@ -180,10 +183,10 @@ impl Known {
             // start.
             None => (
                 Identity::open(&config.data_dir)?,
-                MdmClient::with_memory(name, config.mdm.clone(), config.data_dir.join("mdms")),
+                MdmClient::with_memory(name, config.mdm.clone(), config.data_dir.join("mdms"), tls),
             ),
             Some((cluster, _)) => {
-                (Identity::without_dir(&config.data_dir, *cluster)?, MdmClient::new(name, config.mdm.clone()))
+                (Identity::without_dir(&config.data_dir, *cluster)?, MdmClient::new(name, config.mdm.clone(), tls))
             }
         };
         Ok(Self { identity, client, without_dir: without_dir.map(|(_, refused)| refused) })

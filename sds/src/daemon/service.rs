@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pflex_common::{clock::MonotonicTime, map};
+use pflex_common::{clock::MonotonicTime, map, net::TlsContext};
 use pflex_proto::ids::{ClusterId, DeviceId, Member, Revision, SdsId};
 use tokio::sync::mpsc;
 
@@ -17,6 +17,7 @@ pub(super) struct Common {
     /// The revision of the map that has their registration.
     pub(super) registered: Revision,
     pub(super) busy_poll: Duration,
+    pub(super) tls: TlsContext,
     pub(super) reports: mpsc::Sender<Report>,
 }
 
@@ -35,6 +36,7 @@ impl Common {
             registered: self.registered,
             departed_grace: worker::DEPARTED_GRACE,
             busy_poll: self.busy_poll,
+            tls: self.tls.clone(),
             reports: self.reports.clone(),
         };
         worker::spawn(worker).map_err(SdsError::Threads)

@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use pflex_common::{
     frames::{Frame, FrameQueue, FrameReader},
     net::{
-        Endpoint,
+        Endpoint, TlsContext,
         data::{DataStream, dial_data},
     },
     telemetry::trace::Context,
@@ -74,6 +74,7 @@ type Dialing = HashMap<DeviceId, (Endpoint, CancellationToken)>;
 pub(super) struct Links {
     cluster: ClusterId,
     own: Member,
+    tls: TlsContext,
     up: mpsc::Sender<LinkUp>,
     dialing: Dialing,
     dialing_targets: Dialing,
@@ -86,11 +87,12 @@ pub(super) struct Links {
 }
 
 impl Links {
-    pub(super) fn new(cluster: ClusterId, own: Member) -> (Self, mpsc::Receiver<LinkUp>) {
+    pub(super) fn new(cluster: ClusterId, own: Member, tls: TlsContext) -> (Self, mpsc::Receiver<LinkUp>) {
         let (up, receiver) = mpsc::channel(MAX_LINK_EVENTS);
         let links = Self {
             cluster,
             own,
+            tls,
             up,
             dialing: HashMap::new(),
             dialing_targets: HashMap::new(),
@@ -144,6 +146,7 @@ impl Links {
                     device: *device,
                     sds: *sds,
                     endpoint: endpoint.clone(),
+                    tls: self.tls.clone(),
                     purpose,
                     up: self.up.clone(),
                 };
@@ -215,6 +218,7 @@ struct Dialer {
     device: DeviceId,
     sds: SdsId,
     endpoint: Endpoint,
+    tls: TlsContext,
     purpose: Purpose,
     up: mpsc::Sender<LinkUp>,
 }
@@ -241,7 +245,7 @@ impl Dialer {
     }
 
     async fn greet(&self) -> anyhow::Result<(Member, u16, DataStream, BytesMut)> {
-        let stream = dial_data(&self.endpoint, self.sds).await?;
+        let stream = dial_data(&self.endpoint, self.sds, &self.tls).await?;
         let peer = match self.purpose {
             Purpose::Replication => Peer::Replication(self.own),
             Purpose::Lease => Peer::Lease(self.own),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pflex_common::{busy_poll::BUSY_POLL_US, clock::MonotonicTime};
+use pflex_common::{busy_poll::BUSY_POLL_US, clock::MonotonicTime, net::TlsContext};
 use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Member, Revision, SdsId};
 use tokio::sync::mpsc;
 
@@ -73,6 +73,7 @@ pub(super) fn config_of(
         registered: Revision(1),
         departed_grace: std::time::Duration::ZERO,
         busy_poll: std::time::Duration::from_micros(BUSY_POLL_US),
+        tls: TlsContext::plaintext(),
         reports,
     };
     (config, queue)

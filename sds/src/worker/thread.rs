@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::clock::MonotonicTime;
+use pflex_common::{clock::MonotonicTime, net::TlsContext};
 use pflex_proto::ids::{ClusterId, Member, Revision};
 use tokio::{
     runtime::{Builder, LocalOptions},
@@ -34,6 +34,7 @@ pub(crate) struct WorkerConfig {
     pub(crate) departed_grace: Duration,
     /// How long the thread polls for the next event before it sleeps.
     pub(crate) busy_poll: Duration,
+    pub(crate) tls: TlsContext,
     pub(crate) reports: mpsc::Sender<Report>,
 }
 

@@ -108,7 +108,7 @@ impl Worker {
     pub(super) fn new(config: WorkerConfig, counters: Arc<DeviceCounters>, commands: mpsc::Receiver<Command>) -> Self {
         let (connections, incoming) = Connections::new();
         let (fetched, fetched_receiver) = mpsc::unbounded_channel();
-        let (links, link_receiver) = Links::new(config.cluster, config.own);
+        let (links, link_receiver) = Links::new(config.cluster, config.own, config.tls);
         let (deaths, refused) = Deaths::new();
         let (memory, remembered) = Memory::new(config.opened.configs.clone(), KnownTrees::new(config.opened.trees));
         let data = config.opened.pgs.iter().map(|report| report.pg);

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use pflex_common::net::{Endpoint, fetch_page};
+use pflex_common::net::{Endpoint, TlsContext, fetch_page};
 use pflex_proto::pb::Component;
 use tokio::process::Command;
 
@@ -72,7 +72,7 @@ pub(super) async fn collect(archive: &mut Archive, since: Duration, tool: &Tool)
 
     let wanted = components.iter().flat_map(|one| [(one, "health", "json"), (one, "metrics", "txt")]);
     let pages = stream::iter(wanted).map(|(one, path, extension)| async move {
-        (format!("{path}/{}/{}.{extension}", vitals::kind(one), one.name), page(one, path).await)
+        (format!("{path}/{}/{}.{extension}", vitals::kind(one), one.name), page(one, path, &tool.tls).await)
     });
     let mut pages = pages.buffer_unordered(PAGES_AT_ONCE);
     while let Some((name, part)) = pages.next().await {
@@ -103,11 +103,11 @@ async fn own_command(words: &str, fresh: Freshness, tool: &Tool) -> Part {
     output_of(&mut command).await
 }
 
-async fn page(component: &Component, path: &str) -> Part {
+async fn page(component: &Component, path: &str, tls: &TlsContext) -> Part {
     let addresses = component.addresses.clone().unwrap_or_default();
     let address = if addresses.management.is_empty() { addresses.api } else { addresses.management };
     let endpoint: Endpoint = address.parse().map_err(|_| "it has never registered")?;
-    match tokio::time::timeout(PAGE_LIMIT, fetch_page(&endpoint, &format!("/{path}"))).await {
+    match tokio::time::timeout(PAGE_LIMIT, fetch_page(&endpoint, &format!("/{path}"), tls)).await {
         Ok(answer) => answer.map(|(_, body)| body).map_err(|error| format!("{endpoint}: {error}")),
         Err(_) => Err(format!("{endpoint} did not answer")),
     }

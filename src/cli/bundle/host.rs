@@ -30,7 +30,7 @@ pub(super) async fn collect(archive: &mut Archive, args: &Args, tool: &Tool) -> 
         archive.add(name, output_of(Command::new(program).args(arguments)).await)?;
     }
 
-    let local = tool.target.members().ok().and_then(|members| local::directory_of(&members.mdm));
+    let local = tool.target.members(&tool.tls).ok().and_then(|members| local::directory_of(&members.mdm));
     let processes = local.and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
     let processes: Vec<PathBuf> = processes.map(|entry| entry.path()).collect();
     let packaged = Role::ALL.into_iter().flat_map(|role| [role.system_config(), role.joined_config()]);

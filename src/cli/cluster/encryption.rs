@@ -8,11 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::{
-    durable,
-    net::identity::{self, Encryption},
-    tls::AUTHORITY,
-};
+use pflex_common::{durable, net::identity::Encryption, tls::AUTHORITY};
 use pflex_proto::pb::{
     AuthoritiesRequest, ComponentKind, EncryptReply, EncryptRequest, EncryptionRow, EncryptionWish,
     RotateAuthorityRequest, joining_client::JoiningClient,
@@ -206,17 +202,20 @@ impl Authority {
         make_private(&self.dir)?;
         durable::replace(&self.dir.join(AUTHORITY), self.pem.as_bytes())
             .map_err(|error| Failure::io(&error, error.io().kind().into()))?;
-        identity::trust(&self.dir).map_err(|error| Failure::new(Exit::Failed, error.to_string()).cause(error))?;
+        session
+            .tls()
+            .trust_ca(&self.dir)
+            .map_err(|error| Failure::new(Exit::Failed, error.to_string()).cause(error))?;
         let mdm = session.mdm().members();
         ContextFile::change(&context::path()?, |file| file.trust(&mdm, Some(&self.dir)))
     }
 }
 
 fn distrust(session: &Session) -> Result<(), Failure> {
-    if identity::encryption().is_none() {
+    if session.tls().encryption().is_none() {
         return Ok(());
     }
-    identity::forget();
+    session.tls().clear();
     let mdm = session.mdm().members();
     ContextFile::change(&context::path()?, |file| file.trust(&mdm, None))
 }

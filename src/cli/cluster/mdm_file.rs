@@ -7,7 +7,7 @@ use std::{
 
 use pflex_common::{
     certificate::Part,
-    net::{Endpoint, Expected, identity},
+    net::{Endpoint, Expected, TlsContext},
 };
 use pflex_mdm::daemon::{ConfigError, MdmConfig, MdmConfigFile};
 use pflex_proto::pb::{ClusterStatusRequest, cluster_client::ClusterClient};
@@ -55,10 +55,11 @@ impl MdmFile {
 
     /// Returns a listed MDM that knows a leader, which proves that the cluster is running.
     pub(super) async fn who_has_a_leader(&self) -> Option<&Endpoint> {
+        let tls = TlsContext::plaintext();
         // Best effort: the certificates may be lost, and then MDMs that require TLS do not answer.
-        drop(self.tls.as_deref().map(identity::trust));
+        drop(self.tls.as_deref().map(|dir| tls.trust_ca(dir)));
         for mdm in &self.others {
-            let mut client = ClusterClient::new(mdm.channel_to(Expected::part(Part::Mdm)));
+            let mut client = ClusterClient::new(mdm.channel_to(Expected::part(Part::Mdm), &tls));
             let asked = client.status(ClusterStatusRequest { stale: true });
             let answer = tokio::time::timeout(ASK, asked).await;
             if answer.is_ok_and(|answer| answer.is_ok_and(|status| status.into_inner().leader != 0)) {

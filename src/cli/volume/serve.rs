@@ -56,7 +56,7 @@ async fn look(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Resu
     let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
     let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
     if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(is_only_way) {
-        return Ok(match probe::client(endpoint, ANSWER).await {
+        return Ok(match probe::client(endpoint, ANSWER, session.tls()).await {
             Answer::Serves(stats) => match stats.volumes.iter().find(|served| served.volume_id == volume.id) {
                 Some(served) if served.key_error.is_empty() => None,
                 Some(served) => return Err(locked(&served.key_error)),

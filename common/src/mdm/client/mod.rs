@@ -35,7 +35,7 @@ use super::{
 use crate::{
     certificate::Part,
     durable,
-    net::{CertificateProblem, Endpoint, Expected},
+    net::{Endpoint, Expected, TlsContext},
     telemetry::rpc::Calling,
 };
 
@@ -72,6 +72,7 @@ pub struct MdmClient {
 #[derive(Debug)]
 struct Shared {
     name: Arc<str>,
+    tls: TlsContext,
     configured: Vec<Endpoint>,
     /// Where learned members are kept for the next start.
     memory: Option<PathBuf>,
@@ -159,18 +160,23 @@ impl<T: Send> Answer<T> {
 
 impl MdmClient {
     /// Creates a client. `name` identifies the caller in the audit log; `members` is the configured list.
-    pub fn new(name: impl Into<String>, members: Vec<Endpoint>) -> Self {
-        Self::made(name.into(), members, None)
+    pub fn new(name: impl Into<String>, members: Vec<Endpoint>, tls: &TlsContext) -> Self {
+        Self::made(name.into(), members, None, tls.clone())
     }
 
     /// Like [`new`](Self::new), but persists learned members in `members_file`, so that a restart finds the cluster
     /// even if all configured members were replaced. An unreadable file is ignored. The sibling file `followed` stores
     /// the newest history point, to detect rolled-back MDMs (S18).
-    pub fn with_memory(name: impl Into<String>, members: Vec<Endpoint>, memory: PathBuf) -> Self {
-        Self::made(name.into(), members, Some(memory))
+    pub fn with_memory(name: impl Into<String>, members: Vec<Endpoint>, memory: PathBuf, tls: &TlsContext) -> Self {
+        Self::made(name.into(), members, Some(memory), tls.clone())
     }
 
-    fn made(name: String, configured: Vec<Endpoint>, memory: Option<PathBuf>) -> Self {
+    /// Returns the TLS context of this client's connections.
+    pub fn tls(&self) -> &TlsContext {
+        &self.shared.tls
+    }
+
+    fn made(name: String, configured: Vec<Endpoint>, memory: Option<PathBuf>, tls: TlsContext) -> Self {
         let remembered = memory.as_deref().map(recall).unwrap_or_default();
         let members = if remembered.is_empty() { configured.clone() } else { union(remembered, &configured) };
         // Start at a random member to spread watchers across the MDMs.
@@ -178,7 +184,7 @@ impl MdmClient {
         let state = Mutex::new(State { members, turn, ..State::default() });
         let session = tokio::sync::Mutex::default();
         let history = History::open(memory.as_deref().map(|memory| memory.with_file_name("followed")));
-        Self { shared: Arc::new(Shared { name: name.into(), configured, memory, state, history, session }) }
+        Self { shared: Arc::new(Shared { name: name.into(), tls, configured, memory, state, history, session }) }
     }
 
     /// Records the membership as of log index `as_of`. An older list comes from a lagging or removed member and is
@@ -321,7 +327,7 @@ impl MdmClient {
     pub fn any_member(&self) -> (Endpoint, Connection) {
         let mut state = self.state();
         let endpoint = state.next_member();
-        let connection = state.connection(&endpoint, None, self.followed());
+        let connection = state.connection(&endpoint, None, self.followed(), self.tls());
         (endpoint, connection)
     }
 
@@ -346,7 +352,7 @@ impl MdmClient {
             Some(leader) => leader.clone(),
             None => state.next_member(),
         };
-        let connection = state.connection(&endpoint, timeout, self.followed());
+        let connection = state.connection(&endpoint, timeout, self.followed(), self.tls());
         (endpoint, connection)
     }
 
@@ -456,7 +462,7 @@ impl MdmClient {
         let waited = started.elapsed();
         // An MDM that knows of no leader outweighs another one's certificate, and a write that may have arrived stays unknown.
         let may_blame_certificate = !leaderless && (kind == Kind::Read || !ambiguous);
-        if let Some(problem) = CertificateProblem::among(&asked).filter(|_| may_blame_certificate) {
+        if let Some(problem) = self.tls().certificate_problem(&asked).filter(|_| may_blame_certificate) {
             let mut last = Box::new(Status::unavailable("the TLS handshake failed"));
             last.set_source(Arc::new(problem));
             return Err(MdmError::NoLeader { members: self.member_list(), waited, last: Some(last) });
@@ -520,15 +526,16 @@ impl State {
         endpoint: &Endpoint,
         timeout: Option<Duration>,
         followed: Option<(Followed, Arc<str>)>,
+        tls: &TlsContext,
     ) -> Connection {
         let channel = self
             .channels
             .entry(endpoint.clone())
-            .or_insert_with(|| endpoint.channel_to(Expected::part(Part::Mdm)))
+            .or_insert_with(|| endpoint.channel_to(Expected::part(Part::Mdm), tls))
             .clone();
         let token = self.token.clone();
         let name = NameCluster { cluster: self.cluster, generation: self.generation, timeout, followed, token };
-        InterceptedService::new(Calling::new(SecretGuard::new(channel, endpoint)), name)
+        InterceptedService::new(Calling::new(SecretGuard::new(channel, endpoint, tls)), name)
     }
 }
 

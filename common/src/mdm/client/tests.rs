@@ -3,7 +3,11 @@
 use super::*;
 
 fn client(ports: &[u16]) -> MdmClient {
-    MdmClient::new("test", ports.iter().map(|port| Endpoint::new("127.0.0.1", *port)).collect())
+    MdmClient::new(
+        "test",
+        ports.iter().map(|port| Endpoint::new("127.0.0.1", *port)).collect(),
+        &TlsContext::plaintext(),
+    )
 }
 
 async fn closed_port() -> u16 {
@@ -96,7 +100,8 @@ async fn members_are_learned_kept_and_forgotten_only_for_others() {
     let dir = tempfile::tempdir().unwrap();
     let memory = dir.path().join("mdms");
     let endpoint = |port| Endpoint::new("127.0.0.1", port);
-    let client = || MdmClient::with_memory("test", vec![endpoint(1), endpoint(2)], memory.clone());
+    let client =
+        || MdmClient::with_memory("test", vec![endpoint(1), endpoint(2)], memory.clone(), &TlsContext::plaintext());
     let first = client();
     assert_eq!(first.members(), [endpoint(1), endpoint(2)]);
     first.learn_members(5, vec![]).await;

@@ -117,7 +117,9 @@ async fn all_three_signals_arrive_with_what_the_process_is() {
         .add_service(TraceServiceServer::new(collector.clone()).accept_compressed(Gzip))
         .add_service(LogsServiceServer::new(collector.clone()).accept_compressed(Gzip))
         .add_service(MetricsServiceServer::new(collector.clone()).accept_compressed(Gzip));
-    drop(tokio::spawn(server.serve_with_incoming(crate::net::incoming(listener))));
+    drop(tokio::spawn(
+        server.serve_with_incoming(crate::net::incoming(listener, &crate::net::TlsContext::plaintext())),
+    ));
     let settings = settings(&[
         ("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint),
         ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
@@ -210,7 +212,9 @@ async fn what_a_collector_rejects_of_a_message_is_lost() {
         .add_service(TraceServiceServer::new(Picky))
         .add_service(LogsServiceServer::new(Picky))
         .add_service(MetricsServiceServer::new(Picky));
-    drop(tokio::spawn(server.serve_with_incoming(crate::net::incoming(listener))));
+    drop(tokio::spawn(
+        server.serve_with_incoming(crate::net::incoming(listener, &crate::net::TlsContext::plaintext())),
+    ));
     let exports =
         Exports::new(&settings(&[("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint), ("OTEL_METRIC_EXPORT_INTERVAL", "50")]));
 
@@ -302,7 +306,9 @@ async fn harms_nobody(listener: Option<TcpListener>, odd: Option<Odd>) {
                 .add_service(TraceServiceServer::new(odd))
                 .add_service(LogsServiceServer::new(odd))
                 .add_service(MetricsServiceServer::new(odd));
-            drop(tokio::spawn(server.serve_with_incoming(crate::net::incoming(listener))));
+            drop(tokio::spawn(
+                server.serve_with_incoming(crate::net::incoming(listener, &crate::net::TlsContext::plaintext())),
+            ));
             None
         }
         (listener, _) => listener,

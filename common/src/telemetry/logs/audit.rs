@@ -3,10 +3,7 @@
 //! The process itself reports, so a change is recorded whichever way it was requested. A change does not wait for a leader:
 //! debug logs are needed most when there is none. Its event follows once a leader answers.
 
-use std::{
-    sync::{PoisonError, RwLock},
-    time::Duration,
-};
+use std::time::Duration;
 
 use pflex_proto::pb::{ComponentKind, ReportLogFilterRequest, log_filters_client::LogFiltersClient};
 use tokio::sync::Semaphore;
@@ -14,7 +11,7 @@ use tonic::Code;
 
 use crate::{
     mdm::{MdmClient, Patience},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 
 /// How long a change waits for its event, so that the event is normally listed when the command returns.
@@ -24,34 +21,40 @@ const RETRY_FOR: Duration = Duration::from_secs(3_600);
 /// Maximum number of reports waiting for a leader. Further changes are only logged.
 const MAX_PENDING: usize = 16;
 
-static REPORTER: RwLock<Option<Reporter>> = RwLock::new(None);
 static PENDING: Semaphore = Semaphore::const_new(MAX_PENDING);
 
-#[derive(Clone)]
-struct Reporter {
+/// The component in whose name changes are reported, and its MDMs.
+#[derive(Clone, Debug)]
+pub struct Reporter {
     kind: ComponentKind,
     name: String,
     mdms: Vec<Endpoint>,
+    tls: TlsContext,
 }
 
-/// Sets this process's identity and MDMs for the reports. Changes are not reported before this is called.
-pub fn report_changes_to(mdms: Vec<Endpoint>, kind: ComponentKind, name: String) {
-    *REPORTER.write().unwrap_or_else(PoisonError::into_inner) = Some(Reporter { kind, name, mdms });
+impl Reporter {
+    /// Creates a reporter. Without `mdms` it reports nothing.
+    pub fn new(kind: ComponentKind, name: String, mdms: Vec<Endpoint>, tls: &TlsContext) -> Self {
+        Self { kind, name, mdms, tls: tls.clone() }
+    }
+
+    /// Whether the cluster has an MDM on another host and does not require TLS.
+    pub(super) fn spans_hosts_without_tls(&self) -> bool {
+        !self.tls.is_required() && self.mdms.iter().any(|mdm| !mdm.is_local())
+    }
 }
 
-/// Whether the cluster has an MDM on another host.
-pub(super) fn has_remote_mdm() -> bool {
-    reporter().is_some_and(|reporter| reporter.mdms.iter().any(|mdm| !mdm.is_local()))
-}
-
-pub(super) async fn report(filter: String, requested_by: String) {
-    let Some(Reporter { kind, name, mdms }) = reporter().filter(|reporter| !reporter.mdms.is_empty()) else { return };
+pub(super) async fn report(reporter: &Reporter, filter: String, requested_by: String) {
+    let Reporter { kind, name, mdms, tls } = reporter.clone();
+    if mdms.is_empty() {
+        return;
+    }
     let Ok(permit) = PENDING.try_acquire() else {
         return tracing::warn!(
             "log filter change not recorded as an event: {MAX_PENDING} reports are already waiting for an MDM leader"
         );
     };
-    let client = MdmClient::new(name.clone(), mdms);
+    let client = MdmClient::new(name.clone(), mdms, &tls);
     let request = ReportLogFilterRequest { kind: kind.into(), name, filter, requested_by };
     let reporting = tokio::spawn(async move {
         let reported = client.read(Patience::within(RETRY_FOR), |connection| {
@@ -68,8 +71,4 @@ pub(super) async fn report(filter: String, requested_by: String) {
         drop(permit);
     });
     drop(tokio::time::timeout(WAIT, reporting).await);
-}
-
-fn reporter() -> Option<Reporter> {
-    REPORTER.read().unwrap_or_else(PoisonError::into_inner).clone()
 }

@@ -20,7 +20,7 @@ use super::{
     export::{Queue, Record},
     metrics::Table,
 };
-pub use audit::report_changes_to;
+pub use audit::Reporter;
 use format::WithTrace;
 use limit::Limit;
 pub use service::{ThisProcess, answer, service};

@@ -9,27 +9,28 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{FilterError, audit, filter, set_filter};
-use crate::{
-    certificate::Part,
-    net::{Peer, identity},
-};
+use super::{FilterError, Reporter, audit, filter, set_filter};
+use crate::{certificate::Part, net::Peer};
 
 /// Implements the [`Process`] service for this process.
-#[derive(Clone, Copy, Debug)]
-pub struct ThisProcess;
+#[derive(Clone, Debug)]
+pub struct ThisProcess(Reporter);
 
 /// Returns the service for the control port of an SDS or SDC. Reading the filter needs no authentication, like the
 /// metrics. These processes know no users or roles, so operators change the filter through an MDM.
-pub fn service() -> ProcessServer<ThisProcess> {
-    ProcessServer::new(ThisProcess)
+pub fn service(reporter: Reporter) -> ProcessServer<ThisProcess> {
+    ProcessServer::new(ThisProcess(reporter))
 }
 
 /// Returns the filter, after changing it to `new_filter` if that is given. The caller has checked the permissions.
 ///
 /// # Errors
 /// If the filter does not parse, or pflex did not install this process's logger.
-pub async fn answer(new_filter: Option<String>, requested_by: String) -> Result<LogFilterReply, Status> {
+pub async fn answer(
+    reporter: &Reporter,
+    new_filter: Option<String>,
+    requested_by: String,
+) -> Result<LogFilterReply, Status> {
     let refused = |error: FilterError| {
         let reason = match error {
             FilterError::Unreadable { .. } => Reason::Invalid,
@@ -38,7 +39,7 @@ pub async fn answer(new_filter: Option<String>, requested_by: String) -> Result<
         status::status(reason, error.to_string())
     };
     if let Some(new_filter) = new_filter {
-        audit::report(set_filter(&new_filter, &requested_by).map_err(refused)?, requested_by).await;
+        audit::report(reporter, set_filter(&new_filter, &requested_by).map_err(refused)?, requested_by).await;
     }
     Ok(LogFilterReply { filter: filter().map_err(refused)? })
 }
@@ -51,14 +52,14 @@ impl Process for ThisProcess {
         let caller = peer.address().map_or_else(|| "a caller".to_owned(), |address| format!("a caller from {address}"));
         // A cluster that spans hosts without TLS cannot authenticate callers, so every caller counts as an
         // administrator.
-        let is_open = !identity::is_required() && audit::has_remote_mdm();
+        let is_open = self.0.spans_hosts_without_tls();
         if filter.is_some() && !is_open && !is_mdm_or_owner(&peer) {
             tracing::warn!("refused a log filter change by {caller}");
             let what = "only an MDM, or this process's user on its host, may change its log filter; use `pflex log-level` \
                         with the role operator";
             return Err(status::status(Reason::NotAllowed, what));
         }
-        answer(filter, if requested_by.is_empty() { caller } else { requested_by }).await.map(Response::new)
+        answer(&self.0, filter, if requested_by.is_empty() { caller } else { requested_by }).await.map(Response::new)
     }
 }
 
@@ -70,16 +71,20 @@ fn is_mdm_or_owner(peer: &Peer) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::ids::ClusterId;
+    use pflex_proto::{ids::ClusterId, pb::ComponentKind};
     use rcgen::{CertificateParams, KeyPair, SanType};
 
     use super::*;
-    use crate::certificate::Member;
+    use crate::{certificate::Member, net::TlsContext};
 
     async fn is_refused(peer: Peer, filter: Option<&str>) -> bool {
         let mut request = Request::new(LogFilterRequest { filter: filter.map(Into::into), ..Default::default() });
         request.extensions_mut().insert(peer);
-        ThisProcess.log_filter(request).await.is_err_and(|error| status::reason(&error) == Some(Reason::NotAllowed))
+        let reporter = Reporter::new(ComponentKind::Sds, String::new(), Vec::new(), &TlsContext::plaintext());
+        ThisProcess(reporter)
+            .log_filter(request)
+            .await
+            .is_err_and(|error| status::reason(&error) == Some(Reason::NotAllowed))
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tonic::codegen::tokio_stream::Stream;
 
 use super::*;
-use crate::net::{ConnectionLimits, Guarded, incoming, incoming_within};
+use crate::net::{ConnectionLimits, Guarded, TlsContext, incoming, incoming_within};
 
 static WELL: AtomicBool = AtomicBool::new(true);
 
@@ -21,7 +21,7 @@ fn pages() -> Pages {
 /// Starts a port that serves pages. Returns its address and a receiver of its HTTP/2 connections.
 async fn port(limits: ConnectionLimits) -> (SocketAddr, tokio::sync::mpsc::Receiver<Guarded>) {
     let (listener, address) = listening().await;
-    let mut incoming = incoming_within(listener, limits).with_pages(pages());
+    let mut incoming = incoming_within(listener, limits, &TlsContext::plaintext()).with_pages(pages());
     let (sender, receiver) = tokio::sync::mpsc::channel(9);
     tokio::spawn(async move {
         while let Some(Ok(guarded)) = poll_fn(|context| Pin::new(&mut incoming).poll_next(context)).await {
@@ -108,7 +108,7 @@ async fn readers_of_pages_hold_places_only_while_they_are_answered() {
 #[tokio::test]
 async fn without_pages_everybody_is_the_servers() {
     let (listener, address) = listening().await;
-    let mut incoming = incoming(listener);
+    let mut incoming = incoming(listener, &TlsContext::plaintext());
     let mut client = TcpStream::connect(address).await.unwrap();
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let mut server = poll_fn(|context| Pin::new(&mut incoming).poll_next(context)).await.unwrap().unwrap();

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use openraft::SnapshotPolicy;
+use pflex_common::net::TlsContext;
 use pflex_proto::ids::{ClusterId, MdmId};
 
 use super::propose::PROPOSALS;
@@ -35,6 +36,8 @@ pub struct GroupConfig {
     pub node: MdmId,
     /// The Raft port.
     pub listen: SocketAddr,
+    /// The TLS context of the Raft port and of connections to peers.
+    pub tls: TlsContext,
     /// Entries between two snapshots. Up to half as many stay in the log for members that lag a little.
     pub snapshot_after: u64,
     /// Maximum number of proposals in flight.
@@ -53,11 +56,12 @@ pub struct GroupConfig {
 
 impl GroupConfig {
     /// Returns the default settings.
-    pub fn new(cluster: ClusterId, node: MdmId, listen: SocketAddr) -> Self {
+    pub fn new(cluster: ClusterId, node: MdmId, listen: SocketAddr, tls: &TlsContext) -> Self {
         Self {
             cluster,
             node,
             listen,
+            tls: tls.clone(),
             snapshot_after: SNAPSHOT_AFTER_ENTRIES,
             proposals: PROPOSALS,
             propose_timeout: Duration::from_secs(5),

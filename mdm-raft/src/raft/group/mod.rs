@@ -27,6 +27,7 @@ use std::{
 };
 
 use openraft::Raft;
+use pflex_common::net::TlsContext;
 use tokio::{
     runtime::Runtime,
     sync::{Semaphore, broadcast},
@@ -145,6 +146,11 @@ impl Group {
     /// Returns this member's cluster, id and store uuid.
     pub fn identity(&self) -> StoreIdentity {
         self.0.identity
+    }
+
+    /// Returns this member's TLS context.
+    pub fn tls(&self) -> &TlsContext {
+        &self.0.config.tls
     }
 
     /// Returns the bound address of the Raft port, which is useful when the configured port is 0.

@@ -126,7 +126,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let settings = Arc::new(openraft::Config { enable_elect: false, ..config.openraft()? });
     let told = Told::default();
     let returning = Returning::new(Instant::now());
-    let network = PeerFactory::new(identity, config.links.clone(), told.clone()).with_steps(steps.clone());
+    let network = PeerFactory::new(identity, config.links.clone(), told.clone(), &config.tls).with_steps(steps.clone());
     let start = runtime.handle().spawn(Raft::new(config.node, settings, network, log, state));
     let raft = joined(start).await?.map_err(|error| OpenError::Raft(error.to_string()))?;
 
@@ -154,7 +154,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         // Sets TCP_NODELAY, which the builder does only for listeners of its own: a reply held back by Nagle for the
         // peer's delayed acknowledgement costs 40 ms of every other round.
         .serve_with_incoming_shutdown(
-            incoming_within(listener, PEERS).of_the_cluster_only().refusing_other_users_while(is_secured),
+            incoming_within(listener, PEERS, &config.tls).of_the_cluster_only().refusing_other_users_while(is_secured),
             stop.clone().cancelled_owned(),
         );
     let server = runtime.handle().spawn(async move {
@@ -165,7 +165,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let (leader, members) = leader::watch(&raft, runtime.handle(), stop.clone(), config.fatal.clone());
     // These probes omit this member's last log id, so a peer that has not applied this member's addition may report it
     // as removed. A separate `Told` discards such reports.
-    let peers = PeerFactory::new(identity, config.links.clone(), Told::default());
+    let peers = PeerFactory::new(identity, config.links.clone(), Told::default(), &config.tls);
     let elections = Elections::new(raft.clone(), shared.clone(), (told.clone(), returning.clone()), peers);
     runtime.handle().spawn(elections.run(stop.clone()));
     let proposals = config.proposals;

@@ -15,7 +15,7 @@ use openraft::{
 };
 use pflex_common::{
     certificate::Part,
-    net::{Endpoint, Expected, ParseEndpointError, identity},
+    net::{Endpoint, Expected, ParseEndpointError, TlsContext, connect_lazy},
 };
 use pflex_proto::ids::MdmId;
 use tokio::sync::mpsc;
@@ -56,13 +56,14 @@ pub(in crate::raft) struct PeerFactory {
     links: Links,
     told: Told,
     steps: Steps,
+    tls: TlsContext,
     // openraft creates a new client for each vote, so connections are cached: one per peer, address and purpose.
     channels: HashMap<(MdmId, String, Purpose), Channel>,
 }
 
 impl PeerFactory {
-    pub(in crate::raft) fn new(identity: StoreIdentity, links: Links, told: Told) -> Self {
-        Self { identity, links, told, steps: Steps::default(), channels: HashMap::new() }
+    pub(in crate::raft) fn new(identity: StoreIdentity, links: Links, told: Told, tls: &TlsContext) -> Self {
+        Self { identity, links, told, steps: Steps::default(), tls: tls.clone(), channels: HashMap::new() }
     }
 
     /// Makes the clients record peers' acknowledgements in `steps`.
@@ -105,7 +106,7 @@ impl PeerFactory {
             .keep_alive_timeout(Duration::from_secs(5))
             .keep_alive_while_idle(true);
         let expected = Expected::exactly(Part::Mdm, target.get());
-        let channel = identity::connect_lazy(&endpoint, &parsed, expected);
+        let channel = connect_lazy(&endpoint, &parsed, expected, &self.tls);
         self.channels.insert(key, channel.clone());
         Ok(channel)
     }

@@ -255,7 +255,7 @@ mod tests {
         network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _},
         vote::RaftLeaderId as _,
     };
-    use pflex_common::net::{ConnectionLimits, incoming_within};
+    use pflex_common::net::{ConnectionLimits, TlsContext, incoming_within};
     use pflex_proto::ids::MdmId;
     use tokio::{net::TcpListener, sync::oneshot};
     use tonic::{Request, Response, Status};
@@ -344,8 +344,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let raft_address = listener.local_addr().unwrap().to_string();
         let server = tonic::transport::Server::builder().add_service(RaftPeerServer::new(Answering(answers)));
-        tokio::spawn(server.serve_with_incoming(incoming_within(listener, ConnectionLimits::of(9))));
-        let mut factory = PeerFactory::new(identity(1), Links::default(), Told::default());
+        tokio::spawn(server.serve_with_incoming(incoming_within(
+            listener,
+            ConnectionLimits::of(9),
+            &TlsContext::plaintext(),
+        )));
+        let mut factory = PeerFactory::new(identity(1), Links::default(), Told::default(), &TlsContext::plaintext());
         factory.new_client(MdmId(2), &MdmNode { raft_address, ..MdmNode::default() }).await
     }
 
@@ -427,7 +431,7 @@ mod tests {
         // openraft's backoff happens inside the input stream. Without it a dead peer would be retried ten thousand
         // times a second.
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-        let mut factory = PeerFactory::new(identity(1), Links::default(), Told::default());
+        let mut factory = PeerFactory::new(identity(1), Links::default(), Told::default(), &TlsContext::plaintext());
         let node = MdmNode { raft_address: free, ..MdmNode::default() };
         let mut peer = factory.new_client(MdmId(2), &node).await;
         let (taken, was_taken) = oneshot::channel();

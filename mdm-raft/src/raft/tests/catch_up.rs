@@ -1,6 +1,7 @@
 //! Catch-up after a long absence: the member gets a snapshot while the leader keeps serving, an installation
 //! interrupted at any step is repeated, and the disk space of purged log entries is reclaimed.
 
+use pflex_common::net::TlsContext;
 use std::{
     fs,
     path::Path,
@@ -105,7 +106,8 @@ async fn an_install_cut_short_at_any_step_is_done_again() {
         // Start the member with a fault that stops it at this step and leaves its files as they are then.
         let failed = Arc::new(Mutex::new(None));
         let member = &mut cluster.0[lagging];
-        let mut config = GroupConfig::new(super::kit::CLUSTER, member.identity.node, member.address);
+        let mut config =
+            GroupConfig::new(super::kit::CLUSTER, member.identity.node, member.address, &TlsContext::plaintext());
         config.snapshot_after = 40;
         config.links = member.links.clone();
         config.links.fail_install_at(step);

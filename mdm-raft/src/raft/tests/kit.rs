@@ -7,6 +7,7 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage as _},
     type_config::TypeConfigExt as _,
 };
+use pflex_common::net::TlsContext;
 use pflex_proto::ids::{ClusterId, LogTime, MdmId, Revision, StoreUuid};
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
@@ -100,7 +101,7 @@ impl Member {
     }
 
     pub(super) async fn start(&mut self) {
-        let mut config = GroupConfig::new(CLUSTER, self.identity.node, self.address);
+        let mut config = GroupConfig::new(CLUSTER, self.identity.node, self.address, &TlsContext::plaintext());
         config.fatal = no_failure();
         config.links = self.links.clone();
         config.snapshot_after = self.snapshot_after;

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use pflex_common::net::TlsContext;
 use pflex_proto::ids::{MdmId, StoreUuid};
 use uuid::Uuid;
 
@@ -115,7 +116,7 @@ async fn a_store_made_anew_under_an_old_id_gets_no_vote() {
 async fn a_directory_is_opened_by_its_owner_only() {
     let mut member = Member::new(1, 10_000).await;
     member.kill().await;
-    let mut config = GroupConfig::new(super::kit::CLUSTER, MdmId(2), member.address);
+    let mut config = GroupConfig::new(super::kit::CLUSTER, MdmId(2), member.address, &TlsContext::plaintext());
     config.fatal = no_failure();
     let error = RaftGroup::open(member.dir.path(), config.clone()).await.err().unwrap();
     assert!(matches!(error, OpenError::Store(StoreError::OtherNode { .. })), "{error}");
@@ -134,7 +135,8 @@ async fn a_creation_that_was_cut_short_is_done_again() {
     // Simulate a crash before the last step of the creation.
     identity::write(dir.path(), first, identity::Phase::Creating).unwrap();
     let config = || {
-        let mut config = GroupConfig::new(super::kit::CLUSTER, MdmId(1), ([127, 0, 0, 1], 0).into());
+        let mut config =
+            GroupConfig::new(super::kit::CLUSTER, MdmId(1), ([127, 0, 0, 1], 0).into(), &TlsContext::plaintext());
         config.fatal = no_failure();
         config
     };
@@ -152,7 +154,7 @@ async fn a_taken_port_is_named() {
     let member = Member::new(1, 10_000).await;
     let other = tempfile::tempdir().unwrap();
     RaftGroup::create_store(other.path(), super::kit::identity(2)).unwrap();
-    let config = GroupConfig::new(super::kit::CLUSTER, MdmId(2), member.address);
+    let config = GroupConfig::new(super::kit::CLUSTER, MdmId(2), member.address, &TlsContext::plaintext());
     let error = RaftGroup::open(other.path(), config).await.err().unwrap();
     assert!(matches!(error, OpenError::Listen { address, .. } if address == member.address), "{error}");
     member.group().stop().await;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pflex_common::net::TlsContext;
 use pflex_proto::ids::{ClusterId, MdmId};
 use rocksdb::{DB, Options};
 use tempfile::TempDir;
@@ -13,7 +14,7 @@ use crate::raft::{GroupConfig, MdmNode, RaftGroup, log_store::LogStore};
 const ADVICE: &str = "cluster replace-node";
 
 pub(super) fn config(cluster: ClusterId, node: u64) -> GroupConfig {
-    GroupConfig::new(cluster, MdmId(node), "127.0.0.1:0".parse().unwrap())
+    GroupConfig::new(cluster, MdmId(node), "127.0.0.1:0".parse().unwrap(), &TlsContext::plaintext())
 }
 
 /// Returns the error message of a member that must fail to start.

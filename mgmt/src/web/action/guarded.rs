@@ -103,7 +103,7 @@ async fn open_connections(viewer: &Viewer, given: &Given) -> Option<String> {
     let volume = find_volume(viewer, &given.text("volume").ok()?).await.ok()?;
     let sdc = find_client(viewer, &given.text("client").ok()?).await.ok()?;
     let endpoint: Endpoint = sdc.addresses?.management.parse().ok()?;
-    let mut client = SdcManagementClient::new(endpoint.channel());
+    let mut client = SdcManagementClient::new(endpoint.channel(viewer.caller.tls()));
     let stats = tokio::time::timeout(PROBE_TIMEOUT, client.stats(SdcStatsRequest {})).await.ok()?.ok()?.into_inner();
     let served = stats.volumes.iter().find(|served| served.volume_id == volume.id)?;
     guards::open_connections(&volume.name, &sdc.name, served.connections)

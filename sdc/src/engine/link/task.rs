@@ -128,7 +128,7 @@ enum ConnectError {
 /// Connects and exchanges `Hello`, with `padding` bytes of payload. Returns the stream and the negotiated version.
 async fn connect(greeting: Greeting, routes: &Routes, padding: u32) -> Result<(DataStream, u16), ConnectError> {
     let (server, address) = routes.address(greeting.device).ok_or(ConnectError::NoAddress(greeting.device))?;
-    let mut stream = dial_data(&address, server).await?;
+    let mut stream = dial_data(&address, server, routes.tls()).await?;
     let Greeting { cluster, sdc, process, device } = greeting;
     let (oldest, newest) = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION);
     let hello = Hello { oldest, newest, cluster, device, peer: Peer::Sdc { sdc, process } };

@@ -46,6 +46,8 @@ pub struct ServerLimits {
     pub drain_timeout: Duration,
     /// Accept TCP connections only from this process's user and root, because the host may have other users.
     pub own_user_only: bool,
+    /// Whether a loopback connection identifies its user. If not, `own_user_only` admits nobody.
+    pub trust_loopback: bool,
 }
 
 impl Default for ServerLimits {
@@ -62,6 +64,7 @@ impl Default for ServerLimits {
             handshake_timeout: Duration::from_secs(15),
             drain_timeout: Duration::from_secs(5),
             own_user_only: false,
+            trust_loopback: false,
         }
     }
 }
@@ -110,6 +113,7 @@ trait Accept: Send + Sync {
 struct TcpPort {
     listener: TcpListener,
     own_user_only: bool,
+    trust_loopback: bool,
 }
 
 impl Accept for TcpPort {
@@ -118,7 +122,9 @@ impl Accept for TcpPort {
     async fn accept_one(&self) -> io::Result<(TcpStream, String)> {
         let (stream, peer) = loop {
             let (stream, peer) = self.listener.accept().await?;
-            if !self.own_user_only || Peer::new(Some(peer), stream.local_addr().ok()).is_our_own() {
+            if !self.own_user_only
+                || Peer::new(Some(peer), stream.local_addr().ok()).trusting_loopback(self.trust_loopback).is_our_own()
+            {
                 break (stream, peer);
             }
             warn!(%peer, "NBD connection refused: it comes from another user, and `nbd_own_user_only` is set");
@@ -165,7 +171,8 @@ impl<E: Exports> NbdServer<E> {
 
     /// Serves TCP connections until `shutdown`, then waits up to the drain timeout for running requests.
     pub async fn serve_tcp(self, listener: TcpListener, shutdown: CancellationToken) {
-        let port = TcpPort { listener, own_user_only: self.limits.own_user_only };
+        let port =
+            TcpPort { listener, own_user_only: self.limits.own_user_only, trust_loopback: self.limits.trust_loopback };
         self.serve(port, shutdown).await;
     }
 

@@ -12,7 +12,7 @@ mod connection;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::data::{IoHeader, Refusal, RefusalCode, WriteKind, WriteReply, WriteRequest};
 use pflex_proto::geometry::{CHUNK_SIZE, pg_of};
 use pflex_proto::ids::{
@@ -143,8 +143,11 @@ impl FakeCluster {
             sequence: 0,
             random: ChaCha8Rng::seed_from_u64(seed),
         };
-        let mut cluster =
-            Self { shared: Arc::new(Mutex::new(shared)), routes: Arc::default(), devices: BTreeMap::new() };
+        let mut cluster = Self {
+            shared: Arc::new(Mutex::new(shared)),
+            routes: Arc::new(Routes::new(&TlsContext::plaintext())),
+            devices: BTreeMap::new(),
+        };
         for id in 1..=count {
             cluster.start_device(DeviceId(id)).await;
         }
