@@ -167,7 +167,7 @@ for http in --http1.1 --http2; do
 done
 # A handshake that stops half-way is closed by the MDM.
 (exec 3<>/dev/tcp/10.99.0.1/8001; printf '\x16\x03\x01' >&3; cat <&3 >/dev/null)
-until_so grep -q "request denied: .* stopped half-way" mdm1.log
+until_so grep -q "request denied: .* handshake failed: timed out" mdm1.log
 # A client's certificate cannot register a server.
 sed "s|$dir/sds1|$dir/thief|; s|^tls_certificates.*|tls_certificates = \"$dir/sdc1/tls\"|; s|10.99.0.1:9|10.99.0.3:9|" sds1/sds.toml >thief.toml
 thief_is_noted() { ! "$pflex" sds --config thief.toml 2>thief.log && is_noted "cannot register as sds1"; }

@@ -1,7 +1,7 @@
 //! One SDC inside this process, from its registration to its end.
 //!
-//! A control thread runs the daemon's own code for the map, health reports, certificates and the management port. Block IO runs
-//! in the [`Driver`]. Each client has its own threads and TLS context, so a process may have several.
+//! A control thread runs the daemon's own code for the map, health reports, certificates and the management port. Block
+//! IO runs in the [`Driver`]. Each client has its own threads and TLS context, so a process may have several.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -65,7 +65,7 @@ impl Client {
     /// When it is not mapped, or its key is missing.
     pub fn open<T: Send>(&self, name: &str) -> Result<Volume<T>, Error> {
         if name.is_empty() {
-            return Err(Error::invalid("the name of the volume is empty"));
+            return Err(Error::invalid("the volume name is empty"));
         }
         let shared = &self.control.shared;
         shared.check_running()?;
@@ -108,7 +108,7 @@ impl Connecting {
                 }
                 let why = tls
                     .certificate_problem(&mdms)
-                    .map_or_else(|| "; PFLEX_LOG=debug shows why".to_owned(), |problem| format!(": {problem}"));
+                    .map_or_else(|| "; set PFLEX_LOG=debug to see why".to_owned(), |problem| format!(": {problem}"));
                 let mdms = mdms.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 Err(Error::new(
                     libc::ETIMEDOUT,
@@ -162,8 +162,9 @@ fn prepare_process() {
         static TELEMETRY: Once = Once::new();
         TELEMETRY.call_once(|| std::mem::forget(telemetry::start("pflex-sdc")));
     }
-    // glibc keeps freed memory up to twice the largest block freed so far (mallopt(3), the dynamic mmap threshold). Without
-    // this it gives the buffers of large requests back to the kernel, and the next ones fault their pages in again.
+    // glibc keeps freed memory up to twice the largest block freed so far (mallopt(3), the dynamic mmap threshold).
+    // Without this it gives the buffers of large requests back to the kernel, and the next ones fault their pages in
+    // again.
     drop(std::hint::black_box(Vec::<u8>::with_capacity(16 << 20)));
 }
 
@@ -190,5 +191,5 @@ fn run_control(
         daemon::run_embedded(sdc, context, embedding, shutdown).await
     });
     runtime.shutdown_timeout(LAST_WORK);
-    outcome.map_or_else(Error::from, |()| Error::new(libc::ESHUTDOWN, "the client has ended"))
+    outcome.map_or_else(Error::from, |()| Error::new(libc::ESHUTDOWN, "the client was shut down"))
 }

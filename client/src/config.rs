@@ -32,7 +32,7 @@ impl Config {
             format!("line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, error.message())
         })?;
         if !table.contains_key("name") {
-            return Err("`name` is missing; each application needs an SDC name of its own".to_owned());
+            return Err("`name` is missing; each application needs its own client name".to_owned());
         }
         table.remove("pid_file");
         for (key, value) in &mut table {
@@ -46,7 +46,7 @@ impl Config {
         let mut take = |key| match table.remove(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(_) => Err(format!("`{key}` is not a text; write it in quotes")),
+            Some(_) => Err(format!("`{key}` must be a string; write it in quotes")),
         };
         let keys = TlsKeys {
             certificates: take(TLS_CERTIFICATES)?,
@@ -59,7 +59,7 @@ impl Config {
         let (tls, data_plane) = keys.resolve(Some(&sdc.data_dir))?;
         // Relative paths would break if the application changed its working directory.
         if sdc.data_dir.is_relative() || tls.as_ref().is_some_and(|tls| tls.dir.is_relative()) {
-            return Err(format!("`data_dir` and `{TLS_CERTIFICATES}` must begin with `/`"));
+            return Err(format!("`data_dir` and `{TLS_CERTIFICATES}` must be absolute paths"));
         }
         Ok(Self { sdc, tls, data_plane })
     }

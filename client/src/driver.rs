@@ -1,10 +1,11 @@
 //! Decides which thread runs the IO engine.
 //!
-//! The engine's tasks live in a runtime without threads of its own. A caller that waits runs them, so a request goes from the
-//! application to the socket and back without waking another thread. Of several waiting callers one runs the tasks for all.
+//! The engine's tasks live in a runtime without threads of its own. A caller that waits runs them, so a request goes
+//! from the application to the socket and back without waking another thread. Of several waiting callers one runs the
+//! tasks for all.
 //!
-//! When no caller has waited for a while, a standby thread runs them until the next one waits. Retries, fencing and token
-//! renewal therefore never depend on the application.
+//! When no caller has waited for a while, a standby thread runs them until the next one waits. Retries, fencing and
+//! token renewal therefore never depend on the application.
 
 use std::{
     future::poll_fn,
@@ -73,7 +74,8 @@ impl Driver {
 
     /// Runs the engine on this thread until `future` is done.
     pub(crate) fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
-        // In an `atexit` handler or a static destructor, this thread no longer has the thread-locals that a runtime needs.
+        // In an `atexit` handler or a static destructor, this thread no longer has the thread-locals that a runtime
+        // needs.
         if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
             let outcome = thread::scope(|scope| scope.spawn(|| self.drive(future)).join());
             return outcome.unwrap_or_else(|panic| resume_unwind(panic));
@@ -100,7 +102,8 @@ impl Driver {
         self.block_on(async { drop(tokio::spawn(task)) });
     }
 
-    /// Runs the queued tasks, and those that they wake. A plain yield would not do that while another thread is leaving the runtime.
+    /// Runs the queued tasks, and those that they wake. A plain yield would not do that while another thread is leaving
+    /// the runtime.
     pub(crate) fn run_queued(&self) {
         self.block_on(async { drop(tokio::spawn(async {}).await) });
     }

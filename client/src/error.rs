@@ -1,4 +1,4 @@
-//! Failures as C programs expect them: an errno for the program and a text for people. `include/pflex.h` promises the numbers.
+//! Errors as C programs expect them: an errno and a message. The errno values are part of the ABI in `include/pflex.h`.
 
 use std::{io, iter};
 
@@ -82,7 +82,7 @@ impl From<SdcError> for Error {
             SdcError::Tls(_) | SdcError::VolumeKey(_) | SdcError::OtherCluster { .. } => libc::EINVAL,
             SdcError::Refused { .. } => libc::EACCES,
             SdcError::Superseded { name, why } => {
-                return Self::new(libc::ESHUTDOWN, format!("SDC {name} runs elsewhere now: {why}"));
+                return Self::new(libc::ESHUTDOWN, format!("client {name} was taken over by another process: {why}"));
             }
         };
         Self::caused(errno, &error)

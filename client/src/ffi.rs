@@ -1,8 +1,9 @@
 //! The C boundary: the functions of `include/pflex.h`, which documents them.
 //!
 //! All unsafe code of the library is here. "The contract" in the SAFETY lines is the header's: a pointer is null, or valid for its
-//! type and count during the call; a handle came from this library and is not closed; the buffer of a submitted read stays valid
-//! until its event is returned. No reference to the caller's memory outlives a call, and no panic leaves one.
+//! type and count during the call; a handle came from this library and is not closed; the buffer of a submitted read
+//! stays valid until its event is returned. No reference to the caller's memory outlives a call, and no panic leaves
+//! one.
 
 #![allow(unsafe_code, reason = "C passes raw pointers")]
 
@@ -111,7 +112,12 @@ unsafe extern "C" fn pflex_disconnect(client: *mut Client) -> c_int {
             None => {}
             // SAFETY: it came from `Box::into_raw`, and by the contract nobody uses it any more.
             Some(0) => drop(unsafe { Box::from_raw(client) }),
-            Some(open) => return Err(Error::new(libc::EBUSY, format!("close all volumes first; still open: {open}"))),
+            Some(open) => {
+                return Err(Error::new(
+                    libc::EBUSY,
+                    format!("cannot disconnect while volumes are open ({open}); close them first"),
+                ));
+            }
         }
         Ok(0)
     })
@@ -224,7 +230,9 @@ unsafe extern "C" fn pflex_poll(
     on_volume(volume, |volume| {
         let events = required(events, "events")?;
         if !(0..=max.min(MAX_DEPTH as c_int)).contains(&min) {
-            return Err(Error::invalid(format!("min is {min}; it must be 0 to max ({max}), and at most {MAX_DEPTH}")));
+            return Err(Error::invalid(format!(
+                "min must be between 0 and max ({max}) and at most {MAX_DEPTH}, got {min}"
+            )));
         }
         let completions = volume.poll(min as usize, max as usize, timeout(timeout_ms));
         let count = completions.len();
@@ -254,8 +262,8 @@ impl RawRequest {
         })
     }
 
-    /// Copies the data of a write. A connection may still hold it after a retry elsewhere has completed the request, so it
-    /// cannot be borrowed.
+    /// Copies the data of a write. A connection may still hold it after a retry elsewhere has completed the request, so
+    /// it cannot be borrowed.
     ///
     /// # Safety
     /// The buffer of a write is null or readable for `length` bytes.
@@ -278,7 +286,7 @@ impl RawRequest {
                     ZeroOptions { durability, keep_provisioned: self.flags & NO_HOLE != 0, only_if_fast: false };
                 (Request::WriteZeroes(range, options), FUA | NO_HOLE)
             }
-            other => return Err(Error::invalid(format!("there is no operation {other}"))),
+            other => return Err(Error::invalid(format!("unknown operation {other}"))),
         };
         check_flags(self.flags, allowed_flags).map(|()| request)
     }
@@ -287,7 +295,8 @@ impl RawRequest {
 /// Copies what was read to the caller, whose buffer may be uninitialised.
 ///
 /// # Safety
-/// `buffer` is writable for the payload's length. That holds for the buffer of the payload's request: see [`Request::execute`].
+/// `buffer` is writable for the payload's length. That holds for the buffer of the payload's request: see
+/// [`Request::execute`].
 unsafe fn deliver(payload: Payload, mut buffer: *mut u8) {
     for piece in payload.pieces().filter(|piece| !piece.is_empty()) {
         // SAFETY: the pieces together have the payload's length, and are in the library's own memory.
@@ -325,7 +334,7 @@ fn null(name: &str) -> Error {
 fn check_flags(flags: u32, allowed: u32) -> Result<(), Error> {
     match flags & !allowed {
         0 => Ok(()),
-        unknown => Err(Error::invalid(format!("the flags {unknown:#x} do not apply here"))),
+        unknown => Err(Error::invalid(format!("flags {unknown:#x} are not valid for this call"))),
     }
 }
 
@@ -333,8 +342,8 @@ fn timeout(milliseconds: c_int) -> Option<Duration> {
     u64::try_from(milliseconds).ok().map(Duration::from_millis)
 }
 
-/// `writev` to a server that has died raises SIGPIPE, which ends a C program by default. Masking it would cost two system calls for
-/// each request. Unlike `SIG_IGN`, a handler is not passed on to programs that the application starts.
+/// `writev` to a server that has died raises SIGPIPE, which ends a C program by default. Masking it would cost two
+/// system calls for each request. Unlike `SIG_IGN`, a handler is not passed on to programs that the application starts.
 fn survive_broken_pipes() {
     const extern "C" fn ignore(_signal: c_int) {}
     // SAFETY: zeros are a valid `sigaction`, the pointers are to a local or null, and the handler does nothing.

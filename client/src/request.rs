@@ -1,4 +1,4 @@
-//! One request of an application: its checks, and how the engine carries it out.
+//! An application's IO request: validation and execution.
 
 use bytes::Bytes;
 use pflex_proto::ids::ByteOffset;
@@ -6,10 +6,10 @@ use pflex_sdc::block::{BlockBackend, ByteRange, Durability, ExportInfo, Payload,
 
 use crate::Error;
 
-/// Bytes of one read or write: `PFLEX_MAX_LENGTH`, and the most that the engine sends at once.
+/// Maximum bytes of one read or write: `PFLEX_MAX_LENGTH`, which is also the engine's limit.
 pub const MAX_LENGTH: u64 = 32 << 20;
 
-/// What can be asked of a volume.
+/// An IO request on a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Read a range.
@@ -42,7 +42,9 @@ impl Request {
             return Err(Error::new(libc::EROFS, format!("{name} is mapped read-only")));
         }
         if offset.checked_add(length).is_none_or(|end| end > size) {
-            return Err(Error::invalid(format!("{length} bytes at {offset} reach beyond the {size} bytes of {name}")));
+            return Err(Error::invalid(format!(
+                "request of {length} bytes at offset {offset} is beyond the end of {name} ({size} bytes)"
+            )));
         }
         let alignment = u64::from(info.minimum_block);
         if !offset.is_multiple_of(alignment) || !length.is_multiple_of(alignment) {
@@ -59,7 +61,7 @@ impl Request {
         match self {
             Self::Read(range) => {
                 let payload = backend.read(range).await?;
-                assert_eq!(payload.len() as u64, range.length.0, "a read has the length of its range");
+                assert_eq!(payload.len() as u64, range.length.0, "a read returns exactly the requested length");
                 return Ok(payload);
             }
             Self::Write(offset, data, durability) => backend.write(offset, data, durability).await?,
@@ -82,7 +84,7 @@ impl Request {
 
 pub(crate) fn check_length(length: u64) -> Result<usize, Error> {
     if length > MAX_LENGTH {
-        return Err(Error::invalid(format!("a read or write has at most {MAX_LENGTH} bytes, not {length}")));
+        return Err(Error::invalid(format!("a read or write is limited to {MAX_LENGTH} bytes, got {length}")));
     }
     Ok(length as usize)
 }

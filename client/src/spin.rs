@@ -1,7 +1,8 @@
 //! Polling the sockets for a moment before a waiting caller sleeps.
 //!
-//! Waking an idle processor costs a good part of a small request. So a caller with nothing to do yields the processor and looks
-//! again, for up to `busy_poll_us`. A thread whose waits keep being longer sleeps at once, until one is short again.
+//! Waking an idle processor costs a good part of a small request. So a caller with nothing to do yields the processor
+//! and looks again, for up to `busy_poll_us`. A thread whose waits keep being longer sleeps at once, until one is short
+//! again.
 
 use std::{cell::RefCell, task::Waker, time::Duration};
 

@@ -1,7 +1,8 @@
 //! An open volume with its queue of completions.
 //!
-//! A submitted request is a task of the engine that owns its data, so it finishes whether or not the application calls again, and
-//! holds up no overlapping write. Each ends in exactly one [`Completion`], and counts against the bounds until that is taken.
+//! A submitted request is a task of the engine that owns its data, so it finishes whether or not the application calls
+//! again, and holds up no overlapping write. Each ends in exactly one [`Completion`], and counts against the bounds
+//! until that is taken.
 
 use std::{
     collections::VecDeque,
@@ -118,7 +119,10 @@ impl<T: Send> Volume<T> {
         self.client.check_running()?;
         if self.export.ended.is_cancelled() {
             let name = &self.info().name;
-            let why = format!("{name} was unmapped, or writes that were not flushed were lost; open it again");
+            let why = format!(
+                "the handle of {name} is no longer valid: the volume was unmapped, or unflushed writes were lost; \
+                 open it again"
+            );
             return Err(Error::new(libc::ESHUTDOWN, why));
         }
         request.check(self.info())

@@ -67,7 +67,7 @@ impl fmt::Display for Part {
 
 /// An unknown role name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("`{0}` is none of mdm, sds, sdc, mgmt")]
+#[error("unknown role `{0}`; expected one of mdm, sds, sdc, mgmt")]
 pub struct ParsePartError(String);
 
 impl FromStr for Part {
@@ -126,8 +126,8 @@ impl Member {
     }
 }
 
-/// Whether a certificate names a process in a way that this build cannot read, such as with a newer role. It must not pass for a
-/// certificate without a name, whose holder may do everything.
+/// Whether a certificate names a process in a way that this build cannot read, such as with a newer role. It must not
+/// pass for a certificate without a name, whose holder may do everything.
 pub(crate) fn names_unknown_member(certificate: &CertificateDer<'_>) -> bool {
     let is_named = |parsed: EndEntityCert<'_>| parsed.valid_uri_names().any(|name| name.starts_with(SCHEME));
     Member::of(certificate).is_none() && EndEntityCert::try_from(certificate).is_ok_and(is_named)

@@ -1,7 +1,7 @@
-//! TLS from files: a directory with PEM files under the names that qemu, libnbd and nbdkit use for theirs.
+//! Loads TLS certificates and keys from a directory of PEM files, named as qemu, libnbd and nbdkit name theirs.
 //!
 //! `ca-cert.pem` holds the CA; `server-cert.pem` (with any intermediates) and `server-key.pem` are the server's own. A
-//! configuration from [`server`] reads them once; a [`TlsContext`](crate::net::TlsContext) can reload the cluster's certificates.
+//! configuration from [`server`] reads them once; a [`TlsContext`](crate::net::TlsContext) can reload them.
 
 use std::{
     path::{Path, PathBuf},
@@ -45,13 +45,13 @@ pub enum TlsError {
         source: std::io::Error,
     },
     /// A file contains no certificate.
-    #[error("{path} has no certificate")]
+    #[error("{path} contains no certificate")]
     Empty {
         /// The file.
         path: PathBuf,
     },
     /// A certificate is not usable as a CA.
-    #[error("{path} is of no certificate authority: {source}")]
+    #[error("{path} is not a valid CA certificate: {source}")]
     Authority {
         /// The file.
         path: PathBuf,
@@ -59,7 +59,7 @@ pub enum TlsError {
         source: rustls::Error,
     },
     /// The client certificate verifier cannot be built.
-    #[error("clients cannot be verified: {0}")]
+    #[error("cannot set up client certificate verification: {0}")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
     /// The certificate and key do not match, or use an unsupported algorithm.
     #[error("the certificate and key in {dir} cannot be used: {source}")]
@@ -82,8 +82,8 @@ pub enum Clients {
     Anyone,
 }
 
-/// What a server needs to speak TLS with programs outside the cluster, from the files in `dir`. It accepts TLS 1.2 beside 1.3,
-/// as the NBD protocol demands of servers.
+/// What a server needs to speak TLS with programs outside the cluster, from the files in `dir`. It accepts TLS 1.2
+/// beside 1.3, as the NBD protocol demands of servers.
 ///
 /// # Errors
 /// [`TlsError`]; names the file.

@@ -1,8 +1,9 @@
 //! A process's certificates from the cluster's built-in CA: the files in its data directory, and their automatic
 //! renewal.
 //!
-//! The key stays the same, so that no crash can leave a certificate beside another's key. A certificate that is outside its
-//! validity period, after a long outage or from a wrong clock, cannot be presented in a handshake; the MDMs reissue it instead.
+//! The key stays the same, so that no crash can leave a certificate beside another's key. A certificate that is outside
+//! its validity period, after a long outage or from a wrong clock, cannot be presented in a handshake; the MDMs reissue
+//! it instead.
 
 use std::{
     fs::DirBuilder,
@@ -53,7 +54,7 @@ pub enum CertificateError {
     #[error("{0}: {1}")]
     Io(String, io::Error),
     /// The file holds no key.
-    #[error("key {0}: {1}")]
+    #[error("invalid private key {0}: {1}")]
     Key(PathBuf, rcgen::Error),
     /// A file could not be replaced.
     #[error("{0}: {reason}", reason = .0.io())]
@@ -63,7 +64,7 @@ pub enum CertificateError {
 /// Why a renewal failed.
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
-    #[error("the key is none: {0}")]
+    #[error("cannot load the private key: {0}")]
     Key(String),
     #[error(
         "the MDM leader issued a certificate for {} to {}, and this host's clock shows {}; correct the clock of this host or \
@@ -104,7 +105,7 @@ impl Certificates {
     /// The process's key, made if there is none.
     pub fn own_key(&self) -> Result<KeyPair, CertificateError> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
-        made.map_err(|error| CertificateError::Io(format!("make {}", self.0.display()), error))?;
+        made.map_err(|error| CertificateError::Io(format!("create {}", self.0.display()), error))?;
         let path = self.0.join(SERVER_KEY);
         let broken = |error| CertificateError::Key(path.clone(), error);
         if path.exists() {
@@ -204,28 +205,29 @@ impl Certificates {
             let wait = match here.due_in(wall_ms()) {
                 _ if is_out_of_date => match here.reissue(&anonymous).await {
                     Ok(()) => {
-                        tracing::info!("this process's certificate was outside its validity period and is reissued");
+                        tracing::info!("certificate reissued: the previous one was expired or not valid yet");
                         Duration::ZERO
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "this process's certificate is expired or not valid yet; retrying its reissue");
+                        tracing::warn!(%error, "this process's certificate is expired or not valid yet, and reissuing it failed; \
+                             retrying");
                         if matches!(error, RenewError::Mdm(MdmError::Refused(_))) { RETRY } else { RETRY_REISSUE }
                     }
                 },
                 Duration::ZERO => match here.renew(&showing).await {
                     Ok(()) => {
-                        tracing::info!("this process has a new certificate");
+                        tracing::info!("certificate renewed");
                         LOOK_EVERY
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "the cluster gave no new certificate; trying again");
+                        tracing::warn!(%error, "certificate renewal failed; retrying");
                         RETRY
                     }
                 },
                 wait => match here.follow(&client).await {
                     Ok(()) => wait.min(LOOK_EVERY),
                     Err(error) => {
-                        tracing::warn!(%error, "the cluster did not say whom its processes trust; trying again");
+                        tracing::warn!(%error, "cannot fetch the trusted CAs from the cluster; retrying");
                         RETRY
                     }
                 },
@@ -255,7 +257,7 @@ impl Certificates {
         }
         self.trust(&trusted, wall_ms())?;
         client.tls().reload(&self.0)?;
-        tracing::info!("this process trusts the authorities that the cluster trusts now");
+        tracing::info!("trusted CAs updated from the cluster");
         Ok(())
     }
 
@@ -306,8 +308,8 @@ impl Certificates {
         self.install(client.tls(), &given.await?, wall_ms())
     }
 
-    /// A certificate that is not valid by this host's clock never replaces one that is. It does replace another invalid one,
-    /// because the wrong clock may be this host's.
+    /// A certificate that is not valid by this host's clock never replaces one that is. It does replace another invalid
+    /// one, because the wrong clock may be this host's.
     fn install(&self, tls: &TlsContext, given: &pb::Certificates, now_ms: u64) -> Result<(), RenewError> {
         let invalid = Leaf::from_pem(given.chain.as_bytes()).filter(|leaf| !leaf.is_valid_at(now_ms));
         if invalid.is_none() || self.is_out_of_date(now_ms) {

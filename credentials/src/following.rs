@@ -105,7 +105,7 @@ impl Following {
                 // The console has no credentials for this call, and each refusal logs an event, so stop.
                 Err(error) if error.is_a_refusal() && self.kind == ComponentKind::Mgmt => return,
                 Err(error) => {
-                    tracing::debug!(%error, "the cluster does not say whether this process is to use TLS");
+                    tracing::debug!(%error, "cannot fetch or apply the cluster's TLS mode; retrying");
                     if error.is_a_refusal() { UNKNOWN } else { RETRY }
                 }
             };
@@ -183,9 +183,9 @@ fn to(reply: &FollowReply) -> Option<Encryption> {
 
 const fn words(encryption: Option<Encryption>) -> &'static str {
     match encryption {
-        None => "this process speaks plain text with other hosts again",
-        Some(Encryption::Accept) => "this process accepts TLS",
-        Some(Encryption::Use) => "this process uses TLS with other hosts",
-        Some(Encryption::Require) => "this process requires TLS of other hosts",
+        None => "TLS migration undone: this process uses plaintext with other hosts again",
+        Some(Encryption::Accept) => "TLS migration: this process accepts TLS",
+        Some(Encryption::Use) => "TLS migration: this process uses TLS with other hosts",
+        Some(Encryption::Require) => "TLS migration: this process requires TLS from other hosts",
     }
 }

@@ -45,7 +45,7 @@ impl TlsKeys {
         let plane = self.data_plane.map(|plane| plane.parse::<DataPlane>()).transpose();
         let plane = plane.map_err(|error| format!("`{DATA_PLANE}`: {error}"))?.unwrap_or_default();
         let tls = match (self.certificates, mode) {
-            (None, Some(_)) => return Err(format!("`{TLS_MODE}` is of no use without `{TLS_CERTIFICATES}`")),
+            (None, Some(_)) => return Err(format!("`{TLS_MODE}` requires `{TLS_CERTIFICATES}`")),
             (Some(dir), mode) => Some(Tls {
                 dir: dir.into(),
                 encryption: mode.unwrap_or(Encryption::Require),
@@ -55,7 +55,7 @@ impl TlsKeys {
             (None, None) => data_dir.map_or(Ok(None), Tls::taken)?,
         };
         if matches!(plane, DataPlane::Tls | DataPlane::Integrity) && tls.is_none() {
-            return Err(format!("this `{DATA_PLANE}` needs `{TLS_CERTIFICATES}`"));
+            return Err(format!("`{DATA_PLANE}` set to tls or integrity requires `{TLS_CERTIFICATES}`"));
         }
         let trust_loopback = self.trust_loopback.unwrap_or(true);
         if !trust_loopback && tls.is_none() {

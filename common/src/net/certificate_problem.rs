@@ -1,8 +1,9 @@
 //! Why a TLS connection to another process failed on a certificate, with the remedy.
 //!
-//! The HTTP/2 layer reduces such failures to "transport error", and in TLS 1.3 a client learns that its own certificate was
-//! rejected only at its first read. So every gRPC connector is wrapped in [`Observed`], which records the latest problem for each
-//! address, logs it once, and clears it when a connection to that address works or fails for another reason.
+//! The HTTP/2 layer reduces such failures to "transport error", and in TLS 1.3 a client learns that its own certificate
+//! was rejected only at its first read. So every gRPC connector is wrapped in [`Observed`], which records the latest
+//! problem for each address, logs it once, and clears it when a connection to that address works or fails for another
+//! reason.
 
 use std::{
     io,
@@ -21,8 +22,8 @@ use crate::clock::{rfc3339, wall_ms};
 
 /// Addresses whose problem is kept. A few explain an outage; the oldest entry goes first.
 const MAX_PROBLEMS: usize = 256;
-const RENEWAL: &str =
-    "a running process renews a certificate of the cluster's CA by itself; one of your own CA must be replaced";
+const RENEWAL: &str = "a running process renews a certificate from the cluster's CA automatically; one from your own CA must be \
+         replaced";
 
 /// A connection that failed because one end rejected the other's certificate.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -61,7 +62,7 @@ fn peer_certificate(error: &CertificateError) -> (String, String) {
         ),
         CertificateError::NotValidYetContext { time, not_before } => (
             format!("is not valid before {}, and this host's clock shows {}", shown(not_before), shown(time)),
-            "correct the clock of this host or of that one".to_owned(),
+            "correct the clock of this host or of the peer".to_owned(),
         ),
         CertificateError::UnknownIssuer | CertificateError::BadSignature => (
             "is not signed by a CA that this process trusts".to_owned(),

@@ -1,4 +1,4 @@
-//! Where a peer listens, and connecting to it.
+//! Network addresses (`host:port`) and TCP connections to them.
 
 mod resolver;
 
@@ -128,8 +128,8 @@ impl Endpoint {
         host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
     }
 
-    /// Opens a TCP connection; the caller limits the time. If the host name does not resolve, its last known addresses are
-    /// used.
+    /// Opens a TCP connection; the caller limits the time. If the host name does not resolve, its last known addresses
+    /// are used.
     ///
     /// # Errors
     /// The socket's, or the resolver's for a name that never resolved in this process.
@@ -177,7 +177,7 @@ impl Endpoint {
 /// be unreachable.
 async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let (mut addresses, mut trying) = (addresses.fuse().peekable(), FuturesUnordered::new());
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     loop {
         if let Some(address) = addresses.next() {
             trying.push(TcpStream::connect(address));

@@ -4,8 +4,8 @@
 //! that the client tries another member instead of waiting in the accept queue. A connection that does not send the
 //! HTTP/2 preface and settings in time is closed, because keepalive pings cannot detect a dead peer before then.
 //!
-//! The first byte identifies TLS, which every port accepts once its [`TlsContext`] has a certificate. The first three bytes
-//! identify HTTP/1 clients, to which a listener may serve [`Pages`].
+//! The first byte identifies TLS, which every port accepts once its [`TlsContext`] has a certificate. The first three
+//! bytes identify HTTP/1 clients, to which a listener may serve [`Pages`].
 
 use std::{
     io,
@@ -137,7 +137,8 @@ impl Incoming {
         Self { cluster_only: true, ..self }
     }
 
-    /// Refuses other users of this host while `is_secured` holds. A secured cluster on one host has no TLS to keep them out.
+    /// Refuses other users of this host while `is_secured` holds. A secured cluster on one host has no TLS to keep them
+    /// out.
     #[must_use]
     pub fn refusing_other_users_while(self, is_secured: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { is_secured: Some(IsSecured(Box::new(is_secured))), ..self }
@@ -217,7 +218,7 @@ impl tokio_stream::Stream for Incoming {
                 Ok((stream, peer)) => {
                     let Some(guarded) = self.admit(stream, peer) else { continue };
                     if self.is_refused_local_user(&guarded.peer) {
-                        tracing::warn!(%peer, "a connection was refused: it belongs to another user of this host");
+                        tracing::warn!(%peer, "connection refused: the peer is another user of this host");
                         continue;
                     }
                     // These servers do not authenticate single requests, so the connection itself counts.
@@ -240,7 +241,7 @@ impl tokio_stream::Stream for Incoming {
                     self.undecided.spawn(unless(evicted, decided));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a connection was not accepted");
+                    tracing::warn!(%error, "cannot accept a connection");
                     self.pause = Some(Box::pin(tokio::time::sleep(PAUSE)));
                 }
             }
@@ -272,7 +273,7 @@ async fn decide(
             let peer = guarded.peer.clone();
             let secured = guarded.secured(&tls, &acceptor, greeting, refused.as_ref()).await?;
             if cluster_only && tls.is_required() && !secured.peer.is_of_the_cluster() {
-                tracing::warn!(peer = ?peer.address(), "a connection was refused: it shows no certificate of the cluster");
+                tracing::warn!(peer = ?peer.address(), "connection refused: the peer presented no cluster certificate");
                 return None;
             }
             secured
@@ -349,7 +350,10 @@ impl Guarded {
 
     fn check_eviction(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.slot.poll_evicted(context) {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "unauthenticated, and the port is full"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "unauthenticated connection evicted: the port is at its connection limit",
+            ));
         }
         Ok(())
     }
@@ -388,12 +392,12 @@ impl Guarded {
                     let (stream, peer) = (Stream::Plain(stream), self.peer.in_the_open());
                     return Some(Self { stream, term: None, peer, ..self });
                 }
-                tracing::warn!(peer = ?self.peer.address(), "a connection in plain text was refused: TLS is required");
+                tracing::warn!(peer = ?self.peer.address(), "plaintext connection refused: TLS is required");
                 return None;
             }
             return Some(Self { stream: Stream::Plain(stream), ..self });
         }
-        let stalled = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "it stopped half-way"));
+        let stalled = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "timed out"));
         match timeout_at(deadline, acceptor.accept(stream)).await.unwrap_or_else(stalled) {
             Ok(stream) => {
                 let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -406,7 +410,7 @@ impl Guarded {
             Err(error) => {
                 match refused {
                     Some(Refused(refused)) => refused(&self.peer, &format!("its TLS handshake failed: {error}")),
-                    None => tracing::warn!(peer = ?self.peer.address(), %error, "a TLS handshake failed"),
+                    None => tracing::warn!(peer = ?self.peer.address(), %error, "TLS handshake failed"),
                 }
                 None
             }
@@ -438,7 +442,10 @@ impl AsyncRead for Guarded {
         if let Some((due, _)) = &mut self.greeting
             && due.as_mut().poll(context).is_ready()
         {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client did not greet in time")));
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for the client's first bytes",
+            )));
         }
         if let Some(term) = &self.term {
             term.check(context)?;

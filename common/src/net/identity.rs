@@ -1,5 +1,6 @@
-//! [`TlsContext`]: the certificate, trusted CAs and TLS mode of one daemon, command or library client. Its listeners and
-//! channels consult it for each new connection. Contexts share nothing, so one process may belong to several clusters.
+//! [`TlsContext`]: the certificate, trusted CAs and TLS mode of one daemon, command or library client. Its listeners
+//! and channels consult it for each new connection. Contexts share nothing, so one process may belong to several
+//! clusters.
 //!
 //! A running cluster migrates to TLS in three steps that keep all processes compatible: all accept TLS, then all use
 //! it, then all require it. No step needs a restart; the last one closes existing plaintext connections.
@@ -87,7 +88,7 @@ impl FromStr for Encryption {
             "accept" => Ok(Self::Accept),
             "use" => Ok(Self::Use),
             "require" => Ok(Self::Require),
-            other => Err(format!("`{other}` is none of accept, use, require")),
+            other => Err(format!("unknown TLS mode `{other}`; expected one of accept, use, require")),
         }
     }
 }
@@ -100,8 +101,8 @@ pub enum DataPlane {
     Auto,
     /// TLS, with externally issued certificates too.
     Tls,
-    /// Like [`Tls`](Self::Tls), but authenticated without encryption: see the module `integrity`. Peers without that suite get
-    /// full TLS.
+    /// Like [`Tls`](Self::Tls), but authenticated without encryption: see the module `integrity`. Peers without that
+    /// suite get full TLS.
     Integrity,
     /// No TLS. Each request is still signed.
     Plain,
@@ -116,7 +117,7 @@ impl FromStr for DataPlane {
             "tls" => Ok(Self::Tls),
             "integrity" => Ok(Self::Integrity),
             "plain" => Ok(Self::Plain),
-            other => Err(format!("`{other}` is none of auto, tls, integrity, plain")),
+            other => Err(format!("unknown data-plane mode `{other}`; expected one of auto, tls, integrity, plain")),
         }
     }
 }
@@ -385,12 +386,12 @@ impl TlsContext {
 
 fn acceptor_of(trust: &Arc<Trust>) -> Result<TlsAcceptor, rustls::Error> {
     let mut server = trust.server_config(false)?;
-    // gRPC, and the pages of metrics, health and the console. The pages are served by HTTP/1.1 only, so a client that offers both
-    // (curl, Prometheus, a kubelet) must get that; gRPC clients offer h2 alone.
+    // gRPC, and the pages of metrics, health and the console. The pages are served by HTTP/1.1 only, so a client that
+    // offers both (curl, Prometheus, a kubelet) must get that; gRPC clients offer h2 alone.
     server.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(server)))
 }
 
 fn secured(trust: &Arc<Trust>, expected: Expected) -> ClientConfig {
-    trust.client_config(expected).expect("the provider has TLS 1.3, or the identity would not be there")
+    trust.client_config(expected).expect("the ring provider supports TLS 1.3")
 }

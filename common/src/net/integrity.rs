@@ -28,7 +28,7 @@ const TAG: usize = 16;
 /// Never: rustls provides the suite whose key schedule is reused.
 pub(super) fn suite() -> SupportedCipherSuite {
     static SUITE: std::sync::LazyLock<Tls13CipherSuite> = std::sync::LazyLock::new(|| {
-        let like = TLS13_CHACHA20_POLY1305_SHA256.tls13().expect("a suite of TLS 1.3");
+        let like = TLS13_CHACHA20_POLY1305_SHA256.tls13().expect("the base suite is a TLS 1.3 suite");
         Tls13CipherSuite {
             common: CipherSuiteCommon {
                 suite: NUMBER,
@@ -71,7 +71,7 @@ struct Records {
 
 impl Records {
     fn new(key: &AeadKey, iv: Iv) -> Self {
-        let key = UnboundKey::new(&CHACHA20_POLY1305, key.as_ref()).expect("as long as `key_len` says");
+        let key = UnboundKey::new(&CHACHA20_POLY1305, key.as_ref()).expect("the key has `key_len` bytes");
         Self { key: LessSafeKey::new(key), iv }
     }
 

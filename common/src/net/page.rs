@@ -39,6 +39,6 @@ pub async fn fetch_page(endpoint: &Endpoint, path: &str, tls: &TlsContext) -> io
     let mut head = httparse::Response::new(&mut headers);
     match (head.parse(&answer), head.code) {
         (Ok(httparse::Status::Complete(length)), Some(status)) => Ok((status, answer[length..].to_vec())),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the answer is not HTTP")),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the response is not HTTP")),
     }
 }

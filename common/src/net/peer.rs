@@ -153,7 +153,7 @@ impl Peer {
             let (remote, local) = self.ends().filter(|(remote, _)| remote.ip().to_canonical().is_loopback())?;
             owner_of(remote, local)
                 .inspect_err(
-                    |error| tracing::warn!(%remote, %error, "the kernel does not say whose connection this is"),
+                    |error| tracing::warn!(%remote, %error, "cannot determine the user of a local connection; treating it as unauthenticated"),
                 )
                 .ok()
                 .flatten()
@@ -181,7 +181,8 @@ fn ask_kernel(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     let (Some(BY_FAMILY), Some(owner), Some(inode)) = (kind, word(OWNER_AT), word(INODE_AT)) else {
         return Err(io::ErrorKind::NotFound.into());
     };
-    // If the connection is gone, the kernel's lookup falls back to a listener on the same port, which may be another user's.
+    // If the connection is gone, the kernel's lookup falls back to a listener on the same port, which may be another
+    // user's.
     Ok((inode != 0 && answer[STATE_AT] != TCP_LISTEN).then_some(owner))
 }
 

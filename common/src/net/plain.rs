@@ -110,7 +110,7 @@ impl Term {
         if self.bell.rung.load(Ordering::Acquire) {
             return Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                "other hosts are spoken to with TLS from now on",
+                "plaintext connection closed: TLS is now required between hosts",
             ));
         }
         Ok(())

@@ -40,7 +40,7 @@ impl Endpoint {
     /// Like [`Endpoint::channel`], but the server's certificate must match `expected`.
     pub fn channel_to(&self, expected: Expected, tls: &TlsContext) -> Channel {
         let endpoint = self.http().unwrap_or_else(|error| {
-            tracing::error!(endpoint = %self, %error, "this is no address for gRPC");
+            tracing::error!(endpoint = %self, %error, "invalid gRPC address");
             transport::Endpoint::from_static("http://0.0.0.0:0")
         });
         let endpoint = endpoint

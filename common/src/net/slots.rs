@@ -1,8 +1,9 @@
 //! The connection slots of a listener, and which connection is evicted when all are taken.
 //!
-//! A new connection is unauthenticated until its server says otherwise. When the listener is full, the newcomer evicts the oldest
-//! unauthenticated connection of the address that has the most of them. A host that leaks or floods connections therefore evicts
-//! its own, and an administrator's handshake from elsewhere completes. Authenticated connections are never evicted.
+//! A new connection is unauthenticated until its server says otherwise. When the listener is full, the newcomer evicts
+//! the oldest unauthenticated connection of the address that has the most of them. A host that leaks or floods
+//! connections therefore evicts its own, and an administrator's handshake from elsewhere completes. Authenticated
+//! connections are never evicted.
 
 use std::{
     cmp::Reverse,

@@ -173,14 +173,14 @@ async fn a_port_takes_tls_of_its_own_authority_and_no_other_beside_plain_text_of
     }
     for wrong in [Expected::part(Part::Sds), Expected::exactly(Part::Mdm, 1)] {
         let refused = asks(&address, &client, wrong).await.unwrap_err();
-        assert!(refused.contains("mdm/2, and not "), "{refused}");
+        assert!(refused.contains("mdm/2, expected "), "{refused}");
     }
     // Local connections verify the server's identity only if they present the certificate.
     answered(address.channel_to(Expected::exactly(Part::Mdm, 1), &tls)).await.unwrap();
     let shown = |id| address.channel_to(Expected::exactly(Part::Mdm, id), &tls.presenting_certificate());
     answered(shown(2)).await.unwrap();
     let refused = answered(shown(1)).await.unwrap_err();
-    assert!(refused.contains("mdm/2, and not "), "{refused}");
+    assert!(refused.contains("mdm/2, expected "), "{refused}");
     let elsewhere = of(&ours.signs(member(2, Part::Sds, 4)));
     assert!(asks(&address, &elsewhere, Expected::ANYONE).await.is_err(), "of another cluster");
 }

@@ -69,7 +69,7 @@ impl fmt::Display for Expected {
 
 /// A valid certificate that names an unexpected process.
 #[derive(Clone, thiserror::Error)]
-#[error("the process there is {found}, and not {expected}")]
+#[error("the peer is {found}, expected {expected}")]
 struct WrongMember {
     found: Member,
     expected: Expected,
@@ -255,7 +255,7 @@ macro_rules! signatures {
             _: &CertificateDer<'_>,
             _: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            Err(Error::General("nothing older than TLS 1.3 is spoken here".to_owned()))
+            Err(Error::General("TLS 1.3 is required".to_owned()))
         }
 
         fn verify_tls13_signature(
@@ -298,7 +298,7 @@ impl ClientCertVerifier for Clients {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let Trusted::Authorities { clients, .. } = self.trust.held().trusted else {
-            return Err(Error::General("this process does not listen yet".to_owned()));
+            return Err(Error::General("this process accepts no connections until it has joined a cluster".to_owned()));
         };
         let verified = clients.verify_client_cert(certificate, between, now)?;
         match Member::of(certificate) {

@@ -34,7 +34,7 @@ impl Common {
             opened,
             opened_at: self.opened_at,
             registered: self.registered,
-            departed_grace: worker::DEPARTED_GRACE,
+            departed_grace: worker::STALE_REPLICA_GRACE,
             busy_poll: self.busy_poll,
             tls: self.tls.clone(),
             reports: self.reports.clone(),

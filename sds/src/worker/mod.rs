@@ -75,7 +75,7 @@ mod worker;
 mod zeros;
 
 pub(crate) use command::{Accepted, Command, Report};
-pub(crate) use departed::GRACE as DEPARTED_GRACE;
+pub(crate) use departed::GRACE as STALE_REPLICA_GRACE;
 pub(crate) use handle::{DeviceCounters, DeviceHandle};
 pub(crate) use scrub::ScrubOrder;
 pub(crate) use thread::{WorkerConfig, spawn};

@@ -1,7 +1,7 @@
 //! Name resolution that survives a DNS outage: the process keeps the last addresses of each host name.
 //!
-//! A name is looked up again for each new connection, so a changed address is followed. The cached addresses are used only
-//! when the lookup fails or is slow. At most one lookup per name is in flight.
+//! A name is looked up again for each new connection, so a changed address is followed. The cached addresses are used
+//! only when the lookup fails or is slow. At most one lookup per name is in flight.
 
 use std::{
     collections::HashMap,
