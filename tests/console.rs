@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 /// Maximum delay until the page shows a fault, on top of the cluster's own failure detection.
 const NOTICED: Duration = Duration::from_secs(3);
 
-/// Reads axe-core from where scripts/setup.sh installs it.
+/// Reads axe-core from where scripts/build/setup.sh installs it.
 fn axe_core() -> Option<String> {
     let cache = std::env::var("XDG_CACHE_HOME").or_else(|_| std::env::var("HOME").map(|home| home + "/.cache"));
     let path = format!("{}/pflex/axe-core/node_modules/axe-core/axe.min.js", cache.ok()?);
@@ -33,7 +33,7 @@ fn axe_core() -> Option<String> {
 /// Asserts that axe-core finds no accessibility violations in either theme.
 fn judge(browser: &Browser, url: &str, paths: &[&str]) {
     let Some(axe) = axe_core() else {
-        return eprintln!("ACCESSIBILITY WAS NOT TESTED: axe-core is missing, which scripts/setup.sh fetches");
+        return eprintln!("ACCESSIBILITY WAS NOT TESTED: axe-core is missing, which scripts/build/setup.sh fetches");
     };
     let mut found = Vec::new();
     for path in paths {

@@ -13,7 +13,7 @@ use std::{
 
 use pflex_jepsen::nbd::NbdClient;
 
-/// The directory in which `scripts/released-sample.sh` created the samples.
+/// The directory in which `scripts/test/released-sample.sh` created the samples.
 const MADE_IN: &str = "/tmp/released";
 const MIB: usize = 1 << 20;
 

@@ -1,6 +1,6 @@
 //! `bench-mdm`: generates load on a Raft group of metadata managers, or the same load on etcd.
 //!
-//! It neither starts nor kills processes: `scripts/bench-mdm.sh` does, and calls this program for each figure. Every
+//! It neither starts nor kills processes: `scripts/bench/bench-mdm.sh` does, and calls this program for each figure. Every
 //! command prints one JSON object on one line.
 //!
 //! Reading order: `target` (the operations on either system), `load` (clients that each have one operation in flight),

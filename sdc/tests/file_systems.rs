@@ -77,8 +77,8 @@ async fn impossible() -> Option<String> {
     match output {
         Ok(output) if output.status.success() => None,
         Ok(output) if output.status.code() == Some(9) => {
-            assert!(std::env::var_os("CI").is_none(), "a program is missing: scripts/setup.sh all");
-            Some("a program is missing; scripts/setup.sh all installs it".to_owned())
+            assert!(std::env::var_os("CI").is_none(), "a program is missing: scripts/build/setup.sh all");
+            Some("a program is missing; scripts/build/setup.sh all installs it".to_owned())
         }
         Ok(output) => Some(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
         Err(error) => Some(error),

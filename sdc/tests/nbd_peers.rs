@@ -1,7 +1,7 @@
 //! Differential test: runs one script against this server (in-memory backend), `qemu-nbd` (file) and `nbdkit memory`.
 //!
 //! Each reply is summarised as a short text. Where a peer's summary differs from ours, [`DIFFERENCES`] must list it
-//! with a reason, and each listed difference must still occur; docs/nbd.md has the same table. `scripts/nbd-peers.sh`
+//! with a reason, and each listed difference must still occur; docs/nbd.md has the same table. `scripts/test/nbd-peers.sh`
 //! prints all replies side by side. A missing peer fails the test if `CI` is set, and is otherwise skipped with a
 //! notice.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -85,8 +85,8 @@ async fn start(peer: &str, arguments: &[String], socket: &PathBuf) -> Option<Chi
     let child = match command.spawn() {
         Ok(child) => child,
         Err(error) => {
-            assert!(std::env::var_os("CI").is_none(), "{peer} cannot be run ({error}): scripts/setup.sh all");
-            println!("SKIPPED: {peer} cannot be run ({error}); scripts/setup.sh all installs it");
+            assert!(std::env::var_os("CI").is_none(), "{peer} cannot be run ({error}): scripts/build/setup.sh all");
+            println!("SKIPPED: {peer} cannot be run ({error}); scripts/build/setup.sh all installs it");
             return None;
         }
     };

@@ -36,7 +36,7 @@ impl Browser {
         let profile = tempfile::tempdir().expect("a temporary directory");
         let directory = format!("--user-data-dir={}", profile.path().display());
         // Build `Self` right away, so that a later panic drops it and kills the driver.
-        let driver = command.spawn().expect("chromedriver runs; scripts/setup.sh installs it");
+        let driver = command.spawn().expect("chromedriver runs; scripts/build/setup.sh installs it");
         let mut browser = Self { driver, session: String::new(), _profile: profile };
         // Chromium's sandbox does not work as root, which tests in containers run as. Only our own pages are loaded.
         let flags = [

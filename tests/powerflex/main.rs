@@ -1,4 +1,4 @@
-//! The PowerFlex API of a real cluster: bad input, roles, faults and statistics. `scripts/test-powerflex.sh` runs the
+//! The PowerFlex API of a real cluster: bad input, roles, faults and statistics. `scripts/test/test-powerflex.sh` runs the
 //! real clients, whose scripts are in this directory.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

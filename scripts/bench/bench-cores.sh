@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# How the work spreads over threads: four volumes under 4 KiB random IO, with 1, 2 and 4 devices a server (each has a data thread) and
+# with 1, 2 and 4 data threads in the client. Beside the IOPS stands the processor time that the busiest thread spends for each request
+# of the whole load. Its reciprocal is the most that this layout could do with a core for every thread and fast enough disks.
+# usage: bench-cores.sh [--seconds 4]
+set -euo pipefail
+. "$(dirname "$0")/../lib/lib.sh"
+. "$(dirname "$0")/../lib/cluster.sh"
+
+seconds=4
+case ${1:-} in
+  --seconds) seconds=$2 ;;
+  ?*) die "unknown argument $1 (see the head of scripts/bench/bench-cores.sh)" ;;
+esac
+
+row() { printf '%-10s %7s %11s %7s %14s %14s %7s\n' "$@"; }
+
+measure() (
+  devices=$1 volumes=()
+  cluster_start cores 22760 --devices "$devices" --device-size 4GiB
+  # Servers and client run without polling, which would count as work.
+  for server in sds1 sds2 sds3; do
+    process_stop $server
+    PFLEX_SDS_BUSY_POLL_US=0 process_start $server
+    wait_for 60 "$server to be back" "$pflex" status --check
+  done
+  for volume in v1 v2 v3 v4; do
+    volume_ready $volume 128MiB || die "the volume $volume cannot be opened"
+    volumes+=("--name=$volume" --ioengine=nbd "--uri=$(nbd_uri $volume)")
+  done
+  fio --rw=write --bs=1m --size=128m "${volumes[@]}" >/dev/null
+  for threads in 1 2 4; do
+    process_stop sdc1
+    PFLEX_SDC_DATA_THREADS=$threads PFLEX_SDC_BUSY_POLL_US=0 process_start sdc1
+    wait_for 20 "the volumes" nbdinfo --size "$(nbd_uri v4)"
+    for rw in randread randwrite; do
+      read -ra figures < <("$root/scripts/bench/io_costs.py" threads "$cluster_dir" --rw=$rw --bs=4k --iodepth=32 --size=128m \
+        --runtime="$seconds" --time_based "${volumes[@]}")
+      row $rw "$devices" $threads "${figures[@]}"
+    done
+  done
+)
+
+row job devices sdc_threads iops busiest_sdc_us busiest_sds_us all_us
+for devices in 1 2 4; do measure $devices; done

@@ -1,0 +1,65 @@
+#!/usr/bin/env bash
+# The load that pgo.sh runs on its instrumented build ($PFLEX). The compiler optimises for size whatever does not run here, so each
+# path that carries data must. A process writes its counts only when it ends in order.
+set -euo pipefail
+. "$(dirname "$0")/../lib/lib.sh"
+. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/library.sh"
+
+# job RW BLOCK-SIZE DEPTH FIO-ARGUMENTS...: as a thread, because a forked job ends without writing the library's counts.
+job() { fio --name=train --thread --rw="$1" --bs="$2" --iodepth="$3" --size=256m --randrepeat=0 "${@:4}"; }
+
+# block_jobs SECONDS FIO-ARGUMENTS...
+block_jobs() {
+  local timed=(--time_based --runtime="$1" "${@:2}") depth device
+  job write 1m 4 "${@:2}"
+  job rw 1m 4 "${timed[@]}"
+  for depth in 1 32; do
+    job randwrite 4k "$depth" "${timed[@]}"
+    for device in "$cluster_dir"/sds*/device*; do dd if="$device" iflag=nocache count=0 status=none; done
+    job randread 4k "$depth" "${timed[@]}"
+  done
+}
+
+# nbd_jobs SECONDS VOLUME [CREATE-ARGUMENTS...]
+nbd_jobs() {
+  volume_ready "$2" 256MiB "${@:3}" || die "the volume $2 cannot be opened"
+  block_jobs "$1" --ioengine=nbd --uri="$(nbd_uri "$2")"
+}
+
+"$root/scripts/bench/bench-rebuild.sh" --size 256MiB --before 2 unlimited
+
+as_root=()
+[ "$(id -u)" = 0 ] || as_root=(unshare --map-root-user)
+if "${as_root[@]}" unshare --net --pid --fork --mount-proc true 2>/dev/null; then
+  "${as_root[@]}" "$root/scripts/bench/bench-tls.sh" --seconds 1 --rounds 1
+else
+  say "pgo: no network namespace can be made here, so TLS is not trained and may be slower than in the usual build"
+fi
+
+cluster_start pgo 22000
+key=$(realpath "$cluster_dir")/volumes.key
+(umask 077 && openssl rand -hex 32 >"$key")
+process_stop sdc1
+sed -i "1i volume_key_file = \"$key\"" "$cluster_dir/sdc1/config.toml"
+cluster_up
+
+nbd_jobs 4 plain
+nbd_jobs 1 per-io --token-mode per-io
+nbd_jobs 1 encrypted --key-file "$key"
+
+"$pflex" snapshot create plain@before
+for rw in randrw randtrim; do
+  job $rw 4k 8 --bsrange=512-256k --fsync=32 --time_based --runtime=2 --ioengine=nbd --uri="$(nbd_uri plain)"
+done
+
+arguments=$(library_volume direct 256MiB)
+mapfile -t library <<<"$arguments"
+block_jobs 4 "${library[@]}"
+
+for operation in writes reads; do
+  for clients in 1 256; do
+    # The counts of the load generator are not wanted.
+    LLVM_PROFILE_FILE=/dev/null "$(dirname "$pflex")/bench-mdm" $operation --system pflex --at "$PFLEX_MDM" --clients $clients --seconds 3
+  done
+done

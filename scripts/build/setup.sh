@@ -1,0 +1,121 @@
+#!/usr/bin/env bash
+# Installs the Debian packages that are missing: with apt where we are root or sudo asks no password; otherwise it
+# names them and stops. Each is looked for by what it brings, not by its name, so a machine that has a tool from
+# elsewhere is left alone and a second run calls no apt at all.
+# usage: setup.sh build|all|peers|telemetry|postgres|deb|deploy|fio|kernel   build: to compile; all: also what the tests, the demo and the benchmark use; peers:
+#                                   also the systems that `make bench-mdm` measures beside ours; telemetry: also the package
+#                                   clients with which `make test-telemetry` gets its tools; postgres: also the database of
+#                                   `make acceptance ARGS=postgres`; deb, deploy: to compile, and for `make deb` or `make test-deploy`;
+#                                   fio: to compile, and for `make fio-engine`; kernel: all, and the virtual machine of with-kernel.sh
+set -euo pipefail
+. "$(dirname "$0")/../lib/lib.sh"
+
+missing=()
+tool() { has "$1" || [ -x "/usr/sbin/$1" ] || [ -x "/sbin/$1" ] || missing+=("$2"); }
+
+# bindgen loads libclang at build time and reads the compiler's own headers beside it.
+libclang() {
+  local lib
+  [ -n "${LIBCLANG_PATH:-}" ] && return
+  for lib in /usr/lib/llvm-*/lib/libclang.so; do
+    if [ -e "$lib" ] && compgen -G "${lib%/*}/clang/*/include/stddef.h" >/dev/null; then return; fi
+  done
+  missing+=(libclang-dev)
+}
+
+tool gcc gcc
+tool g++ g++
+tool strip binutils
+tool flock util-linux
+libclang
+if [[ ${1:-all} =~ ^(deb|deploy|fio)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
+if [ "${1:-all}" = fio ]; then tool fio fio; fi
+if [ "${1:-all}" = deploy ]; then
+  tool git git
+  tool ip iproute2
+  tool curl curl
+  tool qemu-nbd qemu-utils
+  tool mmdebstrap mmdebstrap
+  tool lintian lintian
+  python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+fi
+if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then
+  tool jq jq
+  tool curl curl
+  tool fio fio
+  tool mke2fs e2fsprogs
+  tool mkfs.xfs xfsprogs
+  tool mkfs.btrfs btrfs-progs
+  tool mount mount
+  tool openssl openssl
+  tool faketime faketime
+  tool nbdcopy libnbd-bin
+  tool nbdkit nbdkit
+  tool qemu-img qemu-utils
+  tool qemu-storage-daemon qemu-utils
+  tool python3 python3
+  python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
+  tool ip iproute2
+  tool nft nftables
+  tool chromium chromium
+  tool chromedriver chromium-driver
+fi
+if [ "${1:-all}" = peers ]; then
+  tool etcd etcd-server
+  tool etcdctl etcd-client
+fi
+if [ "${1:-all}" = kernel ]; then
+  tool qemu-system-x86_64 qemu-system-x86
+  tool depmod kmod
+  if ! has busybox || ldd "$(command -v busybox)" &>/dev/null; then missing+=(busybox-static); fi
+fi
+if [ "${1:-all}" = telemetry ]; then
+  tool npm npm
+fi
+if [ "${1:-all}" = postgres ] && ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then missing+=(postgresql); fi
+
+# axe_core: the rules by which tests/console.rs judges whether everybody can use the console, as their makers publish them. Without them
+# all other tests run.
+axe_core() {
+  local version=4.14.1 dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/axe-core
+  if grep -qs "\"version\": \"$version\"" "$dir/node_modules/axe-core/package.json"; then return; fi
+  if ! has npm; then
+    say "setup: npm is missing, which gets axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED; apt-get install npm brings it"
+    return
+  fi
+  say "setup: fetching axe-core $version into $dir"
+  mkdir -p "$dir"
+  # Without a network each call of make would otherwise wait for minutes.
+  npm install --silent --no-audit --no-fund --ignore-scripts --fetch-retries=0 --fetch-timeout=10000 \
+    --prefix "$dir" "axe-core@$version" >&2 ||
+    say "setup: npm did not get axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED"
+}
+
+# nginx_binary: for the test of the manual's proxy. The package is unpacked and not installed, which would start a web server on port 80.
+nginx_binary() {
+  local dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/nginx
+  if has nginx || [ -x "$dir/usr/sbin/nginx" ]; then return; fi
+  say "setup: unpacking nginx into $dir"
+  mkdir -p "$dir"
+  (cd "$dir" && apt-get download -qq nginx 2>/dev/null && dpkg-deb -x nginx_*.deb . && rm nginx_*.deb) ||
+    say "setup: apt-get did not get nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
+}
+
+if [ ${#missing[@]} -gt 0 ]; then
+  as_root=()
+  if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
+  if ! has apt-get || ! "${as_root[@]}" true 2>/dev/null; then
+    die "these packages are missing and installing them needs root: apt-get install ${missing[*]}"
+  fi
+  say "setup: installing ${missing[*]}"
+  install=("${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}")
+  # Package lists may be absent or old; they are fetched only when the first try says so.
+  "${install[@]}" >/dev/null 2>&1 || { "${as_root[@]}" apt-get update -qq >&2 && "${install[@]}" >/dev/null; } ||
+    die "apt-get install ${missing[*]} failed (its own message is above)"
+fi
+
+has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
+if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then
+  axe_core
+  nginx_binary
+fi

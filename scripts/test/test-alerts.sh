@@ -1,0 +1,171 @@
+#!/usr/bin/env bash
+# Each alert is raised by what it is about: a cluster of its own is hurt in one way after the other, under load, and a Prometheus that
+# scrapes it must raise the alert. No alert is raised before its fault, and what is mended ends it.
+# usage: test-alerts.sh      As root also those alerts that need a disk which is slow or full, or access to a server's memory.
+#
+# PflexDeviceLost is left to test-telemetry.sh, where a disk fails.
+set -euo pipefail
+. "$(dirname "$0")/../lib/lib.sh"
+. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/small-disk.sh"
+. "$(dirname "$0")/../lib/telemetry-tools.sh"
+. "$(dirname "$0")/../lib/scrape.sh"
+
+offset=15000
+
+end() {
+  local status=$1
+  started_end
+  small_disk_end || true
+  cluster_end "$status"
+}
+
+# fault TEXT ALERT...: what is about to be done, and the alerts that it must raise and that nothing has raised before.
+fault() {
+  local alert; expected=("${@:2}")
+  say "alerts: $1"
+  for alert in "${expected[@]}"; do
+    if raised "$alert"; then die "$alert was raised before that"; fi
+  done
+}
+raises() {
+  local alert
+  for alert in "${expected[@]}"; do
+    wait_for 60 "the alert $alert" raised "$alert" || die "these are raised: $(alerts)"
+  done
+}
+# What is mended ends its alert. Those two look back over five minutes.
+ended() { ! alerts | tr ' ' '\n' | grep -qvx -e '' -e PflexRequestsFail -e PflexWritesSlow; }
+mended() {
+  wait_for 60 "status --check" "$pflex" status --check || die "it is not mended"
+  wait_for 90 "the end of its alerts" ended || die "these are raised still: $(alerts)"
+}
+
+# Damages a block of file $1 on all disks that have it, as soon as two have.
+damage() {
+  python3 - "$@" <<'PYTHON'
+import mmap, sys
+with open(sys.argv[1], "rb") as file:
+    block = file.read(4096)
+places = []
+for path in sys.argv[2:]:
+    with open(path, "r+b") as file:
+        disk = mmap.mmap(file.fileno(), 0)
+    place = disk.rfind(block)
+    if place >= 0:
+        places.append((disk, place))
+if len(places) < 2:
+    sys.exit("the block is on %d disks" % len(places))
+for disk, place in places:
+    disk[place : place + 3] = b"rot"
+    disk.flush()
+PYTHON
+}
+
+# Does what bad memory does to server $2: the first block of file $1 changes together with its checksum, so the copy is sound by itself
+# and only a comparison with the other copy shows it. Fails if the server has no copy of the block.
+corrupt_copy() {
+  "$root/scripts/test/corrupt_copy.py" "$1" "$(process_pid "$2")" "$cluster_dir/$2/device0"
+}
+corrupt_one_copy() { corrupt_copy "$1" sds2 || corrupt_copy "$1" sds3; }
+schedule_fails() { [[ $("$pflex" schedule show "$1") == *failing* ]]; }
+scrub_fails() { ! "$pflex" pool scrub default --wait; }
+
+telemetry_tools
+cluster_start alerts $offset --device-size 1GiB
+trap 'end $?' EXIT
+scrape_start 127.0.0.1:$((9090 + offset))
+if [ "$(id -u)" = 0 ]; then small_disk_add sds1 || die "sds1 has no second disk"; fi
+volume_ready measured 64MiB || die "the volume cannot be opened"
+volume_ready precious 8MiB || die "the volume cannot be opened"
+"$pflex" settings set scrub.rate_mib_s=0 >/dev/null
+
+head -c 1M /dev/urandom >"$cluster_dir/noise"
+nbdcopy --request-size=1048576 "$cluster_dir/noise" "$(nbd_uri precious)"
+# Many who write now and then: one that waits holds up none of the others.
+fio --ioengine=nbd --uri="$(nbd_uri measured)" --bs=4k --time_based --runtime=1200 --output=/dev/null --thread \
+  --name=load --rw=randwrite --size=64m --numjobs=32 --rate_iops=5 & started+=($!)
+wait_for 30 "writes in Prometheus" answers "$scraped" 'rate(pflex_sdc_io_duration_seconds_count{pflex_operation="write"}[20s]) > 0'
+if [ -n "$(alerts)" ]; then die "nothing was hurt, and these are raised: $(alerts)"; fi
+
+fault "a block rots on both copies, a scrub finds it, and an application reads it" \
+  PflexDataUnreadable PflexClusterCritical PflexRequestsFail
+wait_for 30 "the block on two disks" damage "$cluster_dir/noise" "$cluster_dir"/sds?/device0 ${small_disk:+"$small_disk/device"}
+wait_for 30 "a scrub that finds it" scrub_fails
+if nbdcopy "$(nbd_uri precious)" "$cluster_dir/read" 2>/dev/null; then die "what rotted could be read"; fi
+raises
+nbdcopy --request-size=1048576 "$cluster_dir/noise" "$(nbd_uri precious)"
+"$pflex" pool scrub default --wait >/dev/null
+mended
+
+if [ -n "$small_disk" ]; then
+  fault "a disk of sds1 becomes slow" PflexWritesSlow PflexDeviceSlow
+  small_disk_slow
+  raises
+  small_disk_quick
+fi
+
+fault "sds3 hangs, and the MDMs are told to wait for it" PflexServerUnreached PflexClusterStalled
+"$pflex" settings set liveness.silence_ms=60000 liveness.device_stall_ms=60000 health.stale_ms=15000 >/dev/null
+hangs=$(process_pid sds3)
+kill -STOP "$hangs"
+raises
+kill -CONT "$hangs"
+"$pflex" settings reset liveness.silence_ms liveness.device_stall_ms health.stale_ms >/dev/null
+mended
+
+if [ -n "$small_disk" ]; then
+  fault "that disk has no space, and then sds2 and sds3 are killed" PflexGroupsStuck PflexGroupsUnavailable
+  small_disk_fill
+else
+  fault "sds2 and sds3 are killed" PflexGroupsUnavailable
+fi
+process_kill sds2
+process_kill sds3
+# Whole chunks go to their place on the disk at once.
+fio --ioengine=nbd --uri="$(nbd_uri measured)" --bs=1m --output=/dev/null --name=whole --rw=write --size=64m --iodepth=64 & started+=($!)
+raises
+if [ -n "$small_disk" ]; then small_disk_empty; fi
+process_start sds2
+process_start sds3
+mended
+
+fault "an application fills the pool" PflexPoolFilling
+"$pflex" rebuild policy --spare 50 --pool default >/dev/null # so that it is full sooner
+volume_ready heap 4GiB || die "the volume cannot be opened"
+fio --ioengine=nbd --uri="$(nbd_uri heap)" --bs=1m --output=/dev/null --name=fill --rw=write --size=4g --iodepth=8 2>/dev/null &&
+  die "more was written than there is room for"
+raises
+"$pflex" volume unmap heap sdc1 >/dev/null
+"$pflex" volume delete heap --yes >/dev/null
+mended
+
+fault "a volume on a schedule has as many snapshots as it may" PflexScheduleFailing
+"$pflex" volume create crowded --size 8MiB >/dev/null
+for n in $(seq 126); do "$pflex" snapshot create "crowded@n$n" >/dev/null; done
+"$pflex" schedule create often --every 1m --keep 1 >/dev/null
+"$pflex" schedule assign often crowded >/dev/null
+wait_for 90 "the first tick" schedule_fails often
+raises
+"$pflex" schedule delete often --yes
+mended
+
+fault "two of three MDMs are killed" PflexNoLeader
+process_kill mdm1
+process_kill mdm2
+raises
+process_start mdm1
+process_start mdm2
+mended
+
+# Last, because this alert looks back over an hour.
+if [ "$(id -u)" = 0 ]; then
+  fault "bad memory changes a block and its checksum on one copy, and a scrub compares the copies" PflexCopiesDiffer
+  volume_ready doomed 8MiB || die "the volume cannot be opened"
+  head -c 1M /dev/urandom >"$cluster_dir/noise"
+  nbdcopy --request-size=1048576 "$cluster_dir/noise" "$(nbd_uri doomed)"
+  wait_for 30 "the block on a disk" corrupt_one_copy "$cluster_dir/noise"
+  "$pflex" pool scrub default --wait >/dev/null || true
+  raises
+fi
+say "alerts: each was raised by its fault"
