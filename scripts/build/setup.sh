@@ -1,12 +1,16 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that are missing: with apt where we are root or sudo asks no password; otherwise it
-# names them and stops. Each is looked for by what it brings, not by its name, so a machine that has a tool from
-# elsewhere is left alone and a second run calls no apt at all.
-# usage: setup.sh build|all|peers|telemetry|postgres|deb|deploy|fio|kernel   build: to compile; all: also what the tests, the demo and the benchmark use; peers:
-#                                   also the systems that `make bench-mdm` measures beside ours; telemetry: also the package
-#                                   clients with which `make test-telemetry` gets its tools; postgres: also the database of
-#                                   `make acceptance ARGS=postgres`; deb, deploy: to compile, and for `make deb` or `make test-deploy`;
-#                                   fio: to compile, and for `make fio-engine`; kernel: all, and the virtual machine of with-kernel.sh
+# Installs missing Debian packages with apt, as root or through passwordless sudo; otherwise lists them and fails.
+# Packages are detected by the files they provide, so tools from other sources count and a second run does not call apt.
+# usage: setup.sh [SET]      default: all. Every set includes `build`.
+#   build             the compiler toolchain
+#   check             shellcheck, for `make check`
+#   check-python      Python with venv, for ruff and mypy
+#   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
+#   all               for the tests, the demo and the benchmarks; the following sets include it
+#   peers             the systems that `make bench-mdm` compares against
+#   telemetry         the package clients with which `make test-telemetry` fetches its tools
+#   postgres          the database of `make acceptance ARGS=postgres`
+#   kernel            the virtual machine of with-kernel.sh
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
@@ -30,6 +34,10 @@ tool flock util-linux
 libclang
 if [[ ${1:-all} =~ ^(deb|deploy|fio)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
 if [ "${1:-all}" = fio ]; then tool fio fio; fi
+if [[ ${1:-all} =~ ^(check|all)$ ]]; then tool shellcheck shellcheck; fi
+if [ "${1:-all}" = check-python ]; then
+  python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+fi
 if [ "${1:-all}" = deploy ]; then
   tool git git
   tool ip iproute2
@@ -39,7 +47,7 @@ if [ "${1:-all}" = deploy ]; then
   tool lintian lintian
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
-if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio)$ ]]; then
   tool jq jq
   tool curl curl
   tool fio fio
@@ -115,7 +123,7 @@ if [ ${#missing[@]} -gt 0 ]; then
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
-if [[ ! ${1:-all} =~ ^(build|deb|deploy|fio)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio)$ ]]; then
   axe_core
   nginx_binary
 fi
