@@ -209,8 +209,7 @@ impl Certificates {
                         Duration::ZERO
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "this process's certificate is expired or not valid yet, and reissuing it failed; \
-                             retrying");
+                        tracing::warn!(%error, "cannot reissue the expired or not yet valid certificate; retrying");
                         if matches!(error, RenewError::Mdm(MdmError::Refused(_))) { RETRY } else { RETRY_REISSUE }
                     }
                 },

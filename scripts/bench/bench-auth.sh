@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# What the authorisation of IO costs: the same jobs without it (a binary built with the feature bench-no-auth), in lease
-# mode and in per-io mode, in turns, each with a cluster of its own. Prints the best mean latency of each and what it is above
-# the first, in microseconds.
+# Measures the cost of IO authorization. Alternates between no authorization (a bench-no-auth build), lease mode and
+# per-io mode, each on its own cluster. Prints the best mean latency of each and its overhead, in microseconds.
 # usage: bench-auth.sh --without PFLEX-BINARY [--seconds 5] [--rounds 3] [JOB...]   jobs: those of bench.sh
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -37,7 +36,7 @@ done
 printf '%-13s %-7s %9s %9s %13s\n' job tokens iops mean_us above_none_us
 for job in "${jobs[@]}"; do
   for name in none lease per-io; do
-    # The best of the rounds: what else the machine did only ever adds.
+    # Use the best round, because background noise only adds latency.
     read -r iops mean < <(awk -v job="$job" -v name="$name" '$1 == job && $2 == name { print $3, $4 }' "$scratch/all" | sort -k2 -n | head -n 1)
     if [ "$name" = none ]; then base=$mean; fi
     printf '%-13s %-7s %9s %9s %13s\n' "$job" "$name" "$iops" "$mean" "$((mean - base))"

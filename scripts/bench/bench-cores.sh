@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# How the work spreads over threads: four volumes under 4 KiB random IO, with 1, 2 and 4 devices a server (each has a data thread) and
-# with 1, 2 and 4 data threads in the client. Beside the IOPS stands the processor time that the busiest thread spends for each request
-# of the whole load. Its reciprocal is the most that this layout could do with a core for every thread and fast enough disks.
+# Measures thread scaling: four volumes under 4 KiB random IO, with 1, 2 and 4 devices per server (one data thread each)
+# and 1, 2 and 4 client data threads. Prints IOPS and the busiest thread's CPU time per request. The reciprocal of that
+# time is the IOPS limit with one core per thread and sufficiently fast disks.
 # usage: bench-cores.sh [--seconds 4]
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -10,7 +10,7 @@ set -euo pipefail
 seconds=4
 case ${1:-} in
   --seconds) seconds=$2 ;;
-  ?*) die "unknown argument $1 (see the head of scripts/bench/bench-cores.sh)" ;;
+  ?*) die "unknown argument $1 (see the usage in scripts/bench/bench-cores.sh)" ;;
 esac
 
 row() { printf '%-10s %7s %11s %7s %14s %14s %7s\n' "$@"; }
@@ -18,7 +18,7 @@ row() { printf '%-10s %7s %11s %7s %14s %14s %7s\n' "$@"; }
 measure() (
   devices=$1 volumes=()
   cluster_start cores 22760 --devices "$devices" --device-size 4GiB
-  # Servers and client run without polling, which would count as work.
+  # Disable busy polling, which would count as CPU time.
   for server in sds1 sds2 sds3; do
     process_stop $server
     PFLEX_SDS_BUSY_POLL_US=0 process_start $server

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Many volumes on one client, each with an application of its own: how equal are they served?
-# Each reads and writes 4 KiB at random at depth 4. Prints the least and most IOPS of a volume and their ratio; fails
-# above 1.5. With --mixed every other volume's application uses 64 KiB at depth 8: no ratio is judged then.
+# Measures fairness among many volumes on one client, each under 4 KiB random IO at depth 4. Prints the minimum and
+# maximum IOPS per volume and fails if their ratio exceeds 1.5. With --mixed, every second volume uses 64 KiB at depth 8
+# and the ratio is not checked.
 # usage: bench-fair.sh [--volumes 64] [--seconds 20] [--mixed]
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -32,6 +32,6 @@ fio "$job" --output="$scratch/out" --output-format=json >/dev/null 2>"$scratch/e
 result=$(sed -n '/^{/,$p' "$scratch/out" | jq -r '[.jobs[] | .read.iops + .write.iops] |
   [length, min, (add / length), max, max / min] | map(. * 100 | floor / 100) | @tsv')
 read -r count least mean most ratio <<<"$result"
-printf '%s volumes on one client: %s to %s IOPS, mean %s, most/least %s\n' "$count" "$least" "$most" "$mean" "$ratio"
+printf '%s volumes on one client: %s to %s IOPS, mean %s, max/min %s\n' "$count" "$least" "$most" "$mean" "$ratio"
 if [ -n "$mixed" ]; then exit 0; fi
-awk -v ratio="$ratio" 'BEGIN { exit !(ratio < 1.5) }' || die "most/least is $ratio, and must stay under 1.5"
+awk -v ratio="$ratio" 'BEGIN { exit !(ratio < 1.5) }' || die "max/min is $ratio, and must stay under 1.5"

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# The metadata managers beside three etcd members, in one run on one disk, durable writes on both: writes and linearizable
-# reads with 1, 64 and 256 clients, the gap in writes when the leader is killed and when it is shut down, then (ours alone)
-# 100,000 volumes in 1,000 pools, and 512 storage servers with 2,048 clients that beat and renew tokens: in peace, and when
-# their leader hands over and is killed.
+# Compares the MDMs with three etcd members on the same disk, both with durable writes: writes and linearizable reads
+# with 1, 64 and 256 clients, and the write gap when the leader is killed or shut down. Then, for pflex only: 100,000
+# volumes in 1,000 pools, and 512 servers with 2,048 clients that send heartbeats and renew tokens, in steady state and
+# during leadership transfer and failover.
 # usage: bench-mdm.sh [--seconds 8] [--rounds 1] [--kills 20] [--volumes 100000] [--pools 1000] [--sds 512] [--sdc 2048] [--no-etcd] [PART...]
 #   PART     load, failover, shutdown, fill, fleet; all of them if none is named
 #            writes: only the writes of load, and the empty calls that show what gRPC alone allows
 #   --rounds   of load, in which the systems take turns; it prints medians
-#   --no-etcd  ours alone, for work on it
-# Only the ratios of one run mean much: machines are shared and noisy.
+#   --no-etcd  measures only pflex
+# Compare only results of the same run: machines are shared and noisy.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
@@ -81,7 +81,7 @@ pflex_configs() {
 }
 pflex_leader() { "$pflex" cluster status -o json --timeout 5s | jq -er '.leader | select(. > 0)'; }
 pflex_whole() { "$pflex" cluster status -o json --timeout 5s | jq -e '[.members[] | select(.state == "up" and .lag < 100)] | length == 3'; }
-# pflex_has K REVISION: that member itself says that it is as far.
+# pflex_has K REVISION: that member has applied the revision.
 pflex_has() { "$pflex" --mdm "127.0.0.1:$(client_port pflex "$1")" cluster status --stale -o json --timeout 2s | jq -e ".revision >= $2"; }
 pflex_ready() { pflex_leader && "$pflex" domain create default --if-not-exists && "$pflex" pool create default --domain default --if-not-exists; }
 
@@ -108,11 +108,11 @@ start_all() {
   wait_for 30 "$system to serve" "${system}_ready" || die "$system did not start"
   [ "$system" = etcd ] || start_servers
 }
-# Three storage servers that only beat, so that volumes have a place.
+# Three simulated servers that only send heartbeats, so that volumes can be placed.
 start_servers() {
   "$bench" fleet --at "$PFLEX_MDM" --sds 3 --sdc 0 --seconds 86400 >/dev/null 2>>"$scratch/fleet.log" &
   pids[fleet]=$!
-  wait_for 30 "three storage servers" grep -q 'are there' "$scratch/fleet.log" || die "the simulated storage servers did not come"
+  wait_for 30 "three storage servers" grep -q 'are there' "$scratch/fleet.log" || die "the simulated storage servers did not register"
 }
 stop_all() {
   local name
@@ -126,7 +126,7 @@ stop_all() {
 
 row() { printf '%-8s %8s %7s %10s %9s %9s %9s %7s\n' "$@"; }
 field() { jq -r "$1" <<<"$2"; }
-# Ours to theirs: nothing for ours itself.
+# Prints the ratio of pflex to the peer, or "-" in pflex's own row.
 ratio() { awk -v a="$1" -v b="$2" 'BEGIN { if (a != "" && b > 0) printf "%.2f", a / b; else printf "-" }'; }
 
 part_load() { compare writes reads; }
@@ -141,7 +141,7 @@ compare() {
   done
 }
 
-# compare_one KIND CLIENTS: the ratio in a row is that of the first row to it.
+# compare_one KIND CLIENTS: each ratio is the first row's rate divided by that row's.
 compare_one() {
   local kind=$1 clients=$2 turns=() turn system key figures ours=''
   for system in $systems; do turns+=("$kind.$system"); done
@@ -161,18 +161,18 @@ compare_one() {
 }
 
 part_failover() { leader_goes KILL "$kills" killed; }
-# With as many rounds in which nothing happens: what the machine itself does to the figure.
+# Includes as many control rounds without a shutdown, to show the machine's own noise.
 part_shutdown() { leader_goes TERM $(((kills + 1) / 2)) 'shut down' alone; }
 
 # gap SYSTEM SIGNAL: prints the longest time in ms between two acknowledged writes while the leader gets SIGNAL and starts
 # again; with SIGNAL 0 it is left alone.
 gap() {
   local system=$1 signal=$2 leader writer
-  wait_for 60 "$system to be whole" "${system}_whole" || die "$system is not whole after a member came back"
+  wait_for 60 "$system to be healthy" "${system}_whole" || die "$system is not healthy after a member restarted"
   leader=$("${system}_leader")
   "$bench" gap --system "$system" --at "$(at "$system")" --clients 3 --seconds 6 >"$scratch/gap" 2>&1 &
   writer=$!
-  sleep 2 # of load before it goes
+  sleep 2 # of load before the signal
   if [ "$signal" != 0 ]; then
     kill "-$signal" "${pids[$system$leader]}"
     wait "${pids[$system$leader]}" 2>/dev/null || true
@@ -220,11 +220,11 @@ part_fill() {
   printf 'restart of a member, until it follows again: %s ms, memory then %s MiB\n' $(($(now_ms) - begin)) "$(rss_mib "${pids[pflex$other]}")"
 }
 
-# fleet_asks N PID: for the death of the leader the N-th time, or it is dead itself.
+# fleet_asks N PID: the fleet has requested the N-th leader kill, or has exited.
 fleet_asks() { [ "$(grep -c '^kill the leader' "$scratch/fleet.log")" -ge "$1" ] || ! kill -0 "$2" 2>/dev/null; }
 part_fleet() {
   local line leader k all n fleet
-  # The three servers of before are among those that come now.
+  # The new fleet includes the three servers started earlier.
   kill -KILL "${pids[fleet]}"; wait "${pids[fleet]}" 2>/dev/null || true; unset 'pids[fleet]'
   leader=$(pflex_leader)
   all="${pids[pflex$leader]}"
@@ -234,24 +234,24 @@ part_fleet() {
     >"$scratch/fleet.json" 2>>"$scratch/fleet.log" &
   pids[fleet]=$!; fleet=$!
   for n in 1 2; do
-    wait_for 900 "the fleet to be ready for the loss of its leader" fleet_asks "$n" "$fleet" || die "the fleet did not settle"
+    wait_for 900 "the fleet to be ready for a leader kill" fleet_asks "$n" "$fleet" || die "the fleet did not settle"
     kill -0 "$fleet" 2>/dev/null || break
     leader=$(pflex_leader)
     kill_member pflex "$leader"
-    sleep 4 # the others are alone for a while, and then it comes back
+    sleep 4 # let the other two members run without it
     start pflex "$leader"
   done
   wait "$fleet" || die "the fleet failed: $(tail -n 1 "$scratch/fleet.log")"
   unset 'pids[fleet]'
   line=$(cat "$scratch/fleet.json")
   leader=$(pflex_leader)
-  printf 'fleet of %s servers and %s clients, there after %s ms: leader %s cores, followers %s and %s%s\n' "$sds" "$sdc" "$(field .arrival_ms "$line")" \
+  printf 'fleet of %s servers and %s clients, registered after %s ms: leader %s cores, followers %s and %s%s\n' "$sds" "$sdc" "$(field .arrival_ms "$line")" \
     "$(field '.cores[0]' "$line")" "$(field '.cores[1]' "$line")" "$(field '.cores[2]' "$line")" \
     "$(field 'if .same_leader then "" else " (NOT VALID: the leader changed meanwhile)" end' "$line")"
-  printf '  meanwhile %s beats, %s reports, %s renewals, %s updates in %s messages, %s failures; leader memory now %s MiB\n' "$(field .beats "$line")" \
+  printf '  meanwhile %s heartbeats, %s reports, %s renewals, %s updates in %s messages, %s failures; leader memory now %s MiB\n' "$(field .beats "$line")" \
     "$(field .reports "$line")" "$(field .renewals "$line")" "$(field .map_updates "$line")" "$(field .map_messages "$line")" \
     "$(field .failures "$line")" "$(rss_mib "${pids[pflex$leader]}")"
-  field '.changes[] | "  \(.how): all beats back after \(.beats_back_ms) ms, all maps after \(.maps_back_ms) ms, \(.tries_in_vain) tries in vain; \(.commands) commands (\(.renewals) renewals), events \(.events), \(.servers_not_alive) servers not alive, \(.full_maps) full maps, \(.map_updates) updates in \(.map_messages) messages"' "$line"
+  field '.changes[] | "  \(.how): all heartbeats back after \(.beats_back_ms) ms, all maps after \(.maps_back_ms) ms, \(.tries_in_vain) failed attempts; \(.commands) commands (\(.renewals) renewals), events \(.events), \(.servers_not_alive) servers not active, \(.full_maps) full maps, \(.map_updates) updates in \(.map_messages) messages"' "$line"
 }
 
 printf '%s cores, %s GiB memory; pflex %s%s\n' "$(nproc)" "$(awk '/^MemTotal/ { printf "%d", $2 / 1048576 }' /proc/meminfo)" \
@@ -262,7 +262,7 @@ for part in "${parts[@]}"; do
     load | writes | failover | shutdown)
       [ -n "$running" ] || for system in $systems; do start_all "$system"; done
       running=both ;;
-    fill | fleet) # a cluster of its own: what was there before is not in the figures
+    fill | fleet) # a fresh cluster, so that earlier parts do not affect the results
       for system in $systems; do stop_all "$system"; done
       : >"$scratch/fleet.log"
       start_all pflex

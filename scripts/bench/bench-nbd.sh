@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The NBD hop alone: this server over memory beside `nbdkit memory`, with the same fio jobs, one after the other in each
-# round. Prints the median IOPS of both and their ratio for each job; fails where ours is below 0.8 of theirs.
+# Compares the pflex NBD server, backed by memory, with `nbdkit memory` on the same fio jobs, alternating in each round.
+# Prints the median IOPS and their ratio per job; fails if a ratio is below 0.8.
 # usage: bench-nbd.sh [--seconds 4] [--rounds 5] [--size-mib 256]
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -32,8 +32,8 @@ trap end EXIT
 nbdkit --foreground --ipaddr 127.0.0.1 --port 29602 memory "${size}M" & pids+=($!)
 uri_ours=nbd://127.0.0.1:29601/memory uri_nbdkit=nbd://127.0.0.1:29602/
 for uri in "$uri_ours" "$uri_nbdkit"; do
-  wait_for 10 "$uri" nbdinfo --size "$uri" || die "$uri does not answer"
-  # Reads find data everywhere, and writes find their memory there.
+  wait_for 10 "$uri" nbdinfo --size "$uri" || die "$uri does not respond"
+  # Prefill, so that reads return data and writes allocate no memory.
   fio --name=fill --ioengine=nbd --uri="$uri" --rw=write --bs=1m --iodepth=4 --size="${size}m" --output=/dev/null
 done
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Redundancy after a storage server is lost for good, under load: how fast it comes back and what applications feel of it,
-# with each rebuild policy. Four servers, two copies; each policy in a cluster of its own. Prints for each: the load's IOPS,
-# mean and p99 before the loss, the same until all copies are whole again, the bytes copied, and MiB/s.
+# Measures rebuild speed and its impact on applications after a permanent server failure. Each rebuild policy runs on
+# its own cluster of four servers with two copies. Prints IOPS, mean and p99 latency before the failure and during the
+# rebuild, the amount copied, and MiB/s.
 # usage: bench-rebuild.sh [--size 8GiB] [--before 15] [POLICY...]       default: unlimited favor-app-io limit
 #   --size   of the volume, written in full: a server of four holds half of it
 # The load is 4 KiB random writes and reads (7 : 3) at depth 4 over the whole volume.
@@ -15,14 +15,14 @@ while [ $# -gt 0 ]; do
     --size) size=$2; shift 2 ;;
     --before) before=$2; shift 2 ;;
     unlimited | favor-app-io | limit) policies+=("$1"); shift ;;
-    *) die "unknown argument $1 (see the head of scripts/bench/bench-rebuild.sh)" ;;
+    *) die "unknown argument $1 (see the usage in scripts/bench/bench-rebuild.sh)" ;;
   esac
 done
 [ ${#policies[@]} -gt 0 ] || policies=(unlimited favor-app-io limit)
 
 row() { printf '%-13s %-7s %8s %9s %9s %9s %9s %8s\n' "$@"; }
 
-# load SECONDS: until then, or until it is stopped by SIGINT, which makes fio report what it has.
+# load SECONDS: runs for that long or until SIGINT, on which fio reports its results so far.
 load() {
   exec fio --name=load --ioengine=nbd --uri="$(nbd_uri bench)" --rw=randrw --rwmixread=30 --bs=4k --iodepth=4 --size="$size" \
     --runtime="$1" --time_based --output-format=json --output="$cluster_dir/fio.out" >/dev/null 2>"$cluster_dir/fio.err"
@@ -50,7 +50,7 @@ measure() { # POLICY
   wait_for 30 "the rebuild" not whole || die "no rebuild began"
   took=$(now_ms)
   load 3600 & fio=$!
-  wait_for 3600 "all copies to be whole" whole || die "the rebuild did not end"
+  wait_for 3600 "the rebuild to finish" whole || die "the rebuild did not finish"
   took=$(($(now_ms) - took))
   kill -INT "$fio"; wait "$fio" || true
   read -r iops mean p99 < <(load_result)

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# What snapshots and clones cost, on a thin volume of 1 TiB whose first GiB is written. Times are those of the whole command.
+# Measures snapshots and clones on a thin volume of 1 TiB whose first GiB is written. Times cover the whole command.
 # usage: bench-snapshots.sh [--seconds 8] [--written 1024] [--ceph-pool POOL]
 #   --written    MiB that are filled and used
-#   --ceph-pool  measures the same on a Ceph that runs already (CEPH_CONF says where), in an image of its own
+#   --ceph-pool  measures the same on a running Ceph cluster (see CEPH_CONF), in a temporary image
 set -euo pipefail
 shopt -s inherit_errexit
 . "$(dirname "$0")/../lib/lib.sh"
@@ -14,7 +14,7 @@ while [ $# -gt 0 ]; do
     --seconds) seconds=$2; shift 2 ;;
     --written) written=$2; shift 2 ;;
     --ceph-pool) ceph_pool=$2; shift 2 ;;
-    *) die "unknown argument $1 (see the head of scripts/bench/bench-snapshots.sh)" ;;
+    *) die "unknown argument $1 (see the usage in scripts/bench/bench-snapshots.sh)" ;;
   esac
 done
 image=bench-snapshots-$$ layers=64
@@ -27,7 +27,7 @@ on_pflex() {
     snapshot) "$pflex" snapshot create "$image@$2" ;;
     clone) "$pflex" volume clone "$image@$2" "$image-clone" ;;
     delete-clone) "$pflex" volume delete "$image-clone" --yes 2>&1 ;;
-    delete) ;; # it goes with the cluster
+    delete) ;; # deleted with the cluster
   esac
 }
 on_ceph() {
@@ -45,17 +45,17 @@ timed_ms() { local start=${EPOCHREALTIME/[.,]/}; run "$@"; echo $(((${EPOCHREALT
 ratio() { awk -v a="$1" -v b="$2" 'BEGIN { printf "%.2f (%d / %d)", a / b, a, b }'; }
 row() { printf '%-6s %-58s %-24s %s\n' "$system" "$@"; }
 
-# job RW DEPTH FIGURE: random 4 KiB IO; prints a figure of fio's.
+# job RW DEPTH FIGURE: random 4 KiB IO; prints one value of fio's report.
 job() {
   run fio --rw="rand$1" --bs=4k --iodepth="$2" --size="${written}m" --runtime="$seconds" --time_based \
     --output-format=json --output="$cluster_dir/job.json"
   sed -n '/^{/,$p' "$cluster_dir/job.json" | jq ".jobs[0].$1$3 | floor"
 }
 
-# Runs a command on a twin of the volume that never gets a snapshot. The two take turns, because the speed of a machine drifts.
+# Runs a command on a control volume without snapshots. The two alternate because machine speed drifts.
 on_twin() { local image=$image-twin; "$@"; }
 fill() { run create; run fio --rw=write --bs=1m --iodepth=4 --size="${written}m"; }
-# So that the checkpoints of one job do not slow the next.
+# Keeps the checkpoints of one job from slowing the next.
 rest() { sleep 3; }
 
 measure() {
@@ -84,7 +84,7 @@ measure() {
     run snapshot "s$n"
   done
   rest
-  # Many short turns: the difference is smaller than that between two runs of the same job.
+  # Many short runs, because the difference is smaller than the run-to-run variance.
   for n in $(seq 21); do seconds=1 on_twin job read 32 .iops >&3; seconds=1 job read 32 .iops; done >"$with" 3>"$without"
   row "4 KiB random reads/s, through $layers layers / none" "$(ratio "$(median <"$with")" "$(median <"$without")")" "0.9 or more"
 
@@ -94,7 +94,7 @@ measure() {
   on_twin run delete
 }
 
-# Sparse files, large enough for the pool to promise 3 TiB.
+# Sparse files, large enough for the pool to provision 3 TiB.
 cluster_start bench-snapshots 22640 --device-size 480GiB
 system=system; row measure result goal
 system=pflex; measure

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# What telemetry costs: two equal clusters, of which one sends traces, metrics and logs to a collector, do the same 4 KiB jobs in
-# short turns, one after the other. Prints the median of each, and the median of what a turn with telemetry lost against the turn
-# beside it, with its standard error; first in requests a second, then in CPU time for each.
+# Measures the cost of telemetry. Two identical clusters, one of which exports traces, metrics and logs, alternate on
+# short 4 KiB jobs. Prints the median of each and the median paired overhead with its standard error, in requests per
+# second and in CPU time per request.
 # usage: bench-telemetry.sh [--seconds 2] [--rounds 40] [JOB...]   jobs: write4k-qd1 write4k-qd32 read4k-qd32
 # shellcheck disable=SC2030,SC2031  # each cluster has its own subshell on purpose
 set -euo pipefail
@@ -40,7 +40,7 @@ start() {
   turn "$1" fill write 1m 4 >/dev/null
 }
 
-# turn KIND JOB RW BS DEPTH: prints requests a second and microseconds of CPU time for each
+# turn KIND JOB RW BS DEPTH: prints requests per second and CPU microseconds per request
 turn() {
   local cpu
   cluster_dir=${dirs[$1]}
@@ -65,7 +65,7 @@ for job in "${jobs[@]}"; do
   case $job in write*) rw=randwrite ;; *) rw=randread ;; esac
   depth=${job##*qd}
   for round in $(seq "$rounds"); do
-    # Who begins changes, so that neither always comes after the other.
+    # Alternate the order to cancel out ordering effects.
     if ((round % 2)); then order='without with'; else order='with without'; fi
     for kind in $order; do printf '%s\t%s\t%s\n' "$round" "$kind" "$(turn "$kind" "$job" $rw 4k "$depth")"; done
   done >"$scratch/turns"
@@ -75,7 +75,7 @@ for job in "${jobs[@]}"; do
     | group_by(.round) | map({without: (map(select(.kind == "without"))[0].values), with: (map(select(.kind == "with"))[0].values)})
     | . as $pairs | [["requests/s", 0, -1], ["us of CPU", 1, 1]][] | . as [$what, $at, $sign]
     | ($pairs | map(100 * $sign * (.with[$at] / .without[$at] - 1))) as $costs | ($costs | median) as $cost
-    # 1.4826 times the median distance is the standard deviation of values without outliers; a median errs 1.2533 times as much as a mean.
+    # 1.4826 * MAD estimates the standard deviation; the standard error of a median is 1.2533 times that of a mean.
     | (1.2533 * 1.4826 * ($costs | map(. - $cost | fabs) | median) / ($costs | length | sqrt)) as $error
     | [$job, $what, ($pairs | map(.without[$at]) | median), ($pairs | map(.with[$at]) | median), $cost, $error] | @tsv' "$scratch/turns" |
     while IFS=$'\t' read -r name what without with cost error; do

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# What it costs to encrypt data between hosts: the same jobs with and without, in turns, over one cluster of an MDM, two servers and a
-# client, each with an address of its own in a network that exists for this script only. Prints medians and ratios.
+# Measures the cost of encrypting data between hosts. Alternates the data plane modes on one cluster (an MDM, two
+# servers and a client) in a private network namespace. Prints medians and ratios.
 # usage: bench-tls.sh [--seconds 5] [--rounds 3] [JOB...]   jobs: those of bench.sh
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
 if [ -z "${PFLEX_OWN_NETWORK:-}" ]; then
-  [ "$(id -u)" = 0 ] || die "a network of its own needs root"
+  [ "$(id -u)" = 0 ] || die "creating a network namespace requires root"
   PFLEX_OWN_NETWORK=1 exec setpriv --pdeathsig KILL unshare --net --pid --fork --kill-child --mount-proc "$0" "$@"
 fi
 seconds=5 rounds=3 jobs=()
@@ -82,11 +82,11 @@ start sdc1
 for round in $(seq "$rounds"); do
   for plane in plain tls integrity; do
     say "bench-tls: round $round of $rounds, $plane"
-    # Together: who encrypts takes nothing in plain text.
+    # Restart all together, because a process that encrypts rejects plaintext peers.
     for process in sdc1 sds1 sds2; do stop "$process"; done
     for process in sds1 sds2 sdc1; do start "$process" --set "data_plane=$plane"; done
     wait_for 60 "the volume" qemu-img info nbd://127.0.0.1:8005/bench
-    wait_for 120 "all copies" "$pflex" status --check
+    wait_for 120 "a healthy cluster" "$pflex" status --check
     "$(dirname "$0")/bench.sh" --uri nbd://127.0.0.1:8005/bench --seconds "$seconds" "${jobs[@]}" |
       awk -v plane="$plane" '$2 == "pflex" && $1 != "fill" { print $1, plane, $3, $6 }' >>"$dir/all"
   done
@@ -103,9 +103,9 @@ for job in "${jobs[@]}"; do
   done
 done
 
-# Both ends show a certificate, agree on a key as the cluster's processes do, and share this machine.
+# Mutual TLS with the cluster's key exchange; both ends run on this machine.
 printf 'openssl_conf = all\n[all]\nssl_conf = ssl\n[ssl]\nsystem_default = here\n[here]\nGroups = X25519\n' >"$dir/openssl.cnf"
-printf 'handshakes a second: '
+printf 'handshakes per second: '
 OPENSSL_CONF=$dir/openssl.cnf openssl s_time -connect 10.99.0.1:9200 -new -time "$seconds" -CAfile "$PFLEX_TLS/ca-cert.pem" \
   -cert "$PFLEX_TLS/server-cert.pem" -key "$PFLEX_TLS/server-key.pem" 2>&1 |
   awk '/real seconds/ { print int($1 / $4) }'

@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# Six block jobs with fio over the first GiB of a volume, after a fill: 4 KiB random writes and reads at depth 1 and
-# 32, 1 MiB sequential writes and reads at depth 4. The targets take turns. Prints the medians of IOPS, MiB/s, mean and p99 latency,
-# of the CPU time that the whole machine spent on one IO, and of the bytes that it read from disks for a byte of the job; beside ours,
-# the ratio to the fastest peer of that job. Two `cold` jobs repeat the small reads with our devices dropped from the page cache.
+# Runs six fio jobs on the first GiB of a prefilled volume: 4 KiB random writes and reads at depth 1 and 32, and 1 MiB
+# sequential writes and reads at depth 4. Targets alternate. Prints the medians of IOPS, MiB/s, mean and p99 latency,
+# system-wide CPU time per IO, and disk bytes read per byte of the job, plus the ratio of pflex to the fastest peer. Two
+# `cold` jobs repeat the small reads after dropping the pflex devices from the page cache.
 # usage: bench.sh [--seconds 8] [--rounds 1] [--token-mode lease|per-io] [--library] [--costs] [--vitastor BUILD-DIRECTORY]
 #                 [--peer "FIO ARGUMENTS"]... [--uri NBD-URI [--dir CLUSTER-DIRECTORY]] [JOB...]
 #   --library   measures the client library as well as NBD
-#   --costs     says afterwards where the time and the bytes of a write go
+#   --costs     also prints a breakdown of the time and bytes per write
 #   --vitastor  starts a Vitastor from that build as a peer
-#   --peer      any other target: --peer "--ioengine=rbd --clientname=admin --pool=rbd --rbdname=bench". Only ratios of one run mean
-#               much: machines are noisy, and a figure from another day compares nothing.
-#   --uri       measures an export that is there already, of at least 1 GiB, and overwrites it; without it a cluster of
-#               its own is started. --dir says where that cluster lives, for --costs and the cold jobs
+#   --peer      any other target: --peer "--ioengine=rbd --clientname=admin --pool=rbd --rbdname=bench". Compare only results
+#               of the same run, because machines are noisy.
+#   --uri       measures and overwrites an existing export of at least 1 GiB; by default a temporary cluster
+#               is started. --dir is the directory of the export's cluster, for --costs and the cold jobs
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
 . "$(dirname "$0")/../lib/library.sh"
 . "$(dirname "$0")/../lib/vitastor.sh"
 
-# name, fio's rw, block size, depth. The fill comes first, so that reads find data and writes find their chunks there.
+# name, fio's rw, block size, depth. The fill comes first, so that all chunks are allocated.
 all_jobs='fill write 1m 4
 write4k-qd1 randwrite 4k 1
 write4k-qd32 randwrite 4k 32
@@ -80,7 +80,7 @@ disk_rests() { local before; before=$(written_kib); sleep 0.3; [ $(($(written_ki
 # measure TARGET JOB RW BS DEPTH: adds a line of iops, MiB/s, mean us, p99 us, CPU us and disk reads to the results of that job and target.
 measure() {
   local target=$1 job=$2 rw=$3 bs=$4 depth=$5 length=(--runtime="$seconds" --time_based) arguments cpu kib device
-  # All of it, however long that takes: holes are read faster than data.
+  # Fill without a time limit, because holes read faster than data.
   [ "$job" != fill ] || length=()
   if [[ $job == cold* ]]; then
     # An eighth of the blocks, each once: with more, the kernel's readahead would have brought many of them.
@@ -96,14 +96,14 @@ measure() {
     (if .write.total_ios > 0 then .write else .read end) |
     ([.iops, .bw / 1024, .lat_ns.mean / 1000, (.clat_ns.percentile["99.000000"] // 0) / 1000, $cpu / .total_ios] | map(floor)) +
     [(100 * $kib / .io_kbytes | round) / 100] | @tsv' >>"$scratch/$job.$target"
-  # Our journals are emptied after two idle seconds. That must not fall into another target's turn.
+  # pflex checkpoints its journals after two idle seconds, which must not overlap another target's run.
   if [ "$rw" = randwrite ] && [[ " ${ours[*]} " == *" $target "* ]]; then
     sleep 2
-    wait_for 10 "the disk to rest" disk_rests || true
+    wait_for 10 "the disk to be idle" disk_rests || true
   fi
 }
 
-# The disk under it all, as a measure of the machine: one synced 4 KiB write after the other.
+# Baseline for the underlying disk: synced 4 KiB writes at depth 1.
 disk_iops() {
   fio --name=disk --filename="$1/raw-disk-test" --rw=randwrite --bs=4k --size=64m --ioengine=psync --fdatasync=1 --runtime=3 \
     --time_based --output-format=json 2>/dev/null | sed -n '/^{/,$p' | jq '.jobs[0].write.iops | floor'
@@ -140,7 +140,7 @@ done <<<"$chosen"
 if $costs && [ -n "$cluster_dir" ]; then
   while read -r job rw bs depth; do
     [[ $job == write* ]] || continue
-    # Three times as long where that lets the journals fill, so that the checkpoints take part.
+    # At depth 32, run three times as long so that the journals fill and checkpoints are included.
     runtime=$((depth == 32 ? 3 * seconds : seconds))
     printf '\n%s through NBD, %s s:\n' "$job" "$runtime"
     "$root/scripts/bench/io_costs.py" write "$cluster_dir" --name="$job" --ioengine=nbd --uri="$uri" --rw="$rw" --bs="$bs" \

@@ -23,7 +23,7 @@ cp "$deploy/debian/control" debian/
 printf 'pflex (%s) unstable; urgency=medium\n\n  * See upgrades.md in /usr/share/doc/pflex/docs.\n\n -- %s  %s\n' \
   "$version" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -uRd "@$SOURCE_DATE_EPOCH")" >debian/changelog
 
-# put PATH [MODE]: standard input becomes that file of the main package.
+# put PATH [MODE]: writes stdin to that file of the main package.
 put() { mkdir -p "$main/${1%/*}" && cat >"$main/$1" && chmod "${2:-644}" "$main/$1"; }
 
 # put_stripped FILE PATH MODE: its symbols go to the debug package, where debuggers and backtraces find them by the build id.
@@ -72,7 +72,7 @@ gzip -9n <debian/changelog | put $doc/changelog.Debian.gz
 mkdir $main/$doc/examples
 cp -r --no-preserve=mode "$deploy"/{*.toml,grafana,prometheus} $main/$doc/examples
 cp -r --no-preserve=mode "$root/docs" $main/$doc
-ln -s examples $main/$doc/deploy # where the links of the documents lead
+ln -s examples $main/$doc/deploy # the target of links in the documentation
 
 dpkg-shlibdeps $main/usr/bin/pflex "$main/$lib/libpflex.so.1"
 for package in pflex pflex-dbgsym; do

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds fio-pflex.so beside a built libpflex.so. fio has no stable interface for engines and installs no headers, so the source of
-# the installed version is fetched with apt, once, into the user's cache. Needs no root, and changes nothing of the system's apt.
+# the installed version is fetched with apt, once, into the user's cache. Needs no root and leaves the system's apt state alone.
 # usage: fio-engine.sh [DIR]      default: the directory of $PFLEX
 #   FIO_SOURCE=DIR names the configured source tree of a fio that is not the distribution's.
 set -euo pipefail
@@ -9,7 +9,7 @@ set -euo pipefail
 dir=${1:-$(dirname "${PFLEX:-$target_dir/release/pflex}")}
 [ -e "$dir/libpflex.so" ] || die "$dir/libpflex.so is missing: run 'make library'"
 
-# fetch VERSION DIR: from the repositories that offer the binary package, with package lists of its own.
+# fetch VERSION DIR: from the repositories that offer the binary package, with private package lists.
 fetch() (
   mkdir -p "${2%/*}"
   work=$(mktemp -d "$2.XXXXXX")
@@ -17,11 +17,11 @@ fetch() (
   cd "$work"
   mkdir -p lists/partial parts
   apt-cache madison fio | awk '$NF == "Packages" { sub("/", " ", $6); print "deb-src", $5, $6 }' | sort -u >sources.list
-  [ -s sources.list ] || die "apt knows no repository with fio: run 'apt-get update', or set FIO_SOURCE"
+  [ -s sources.list ] || die "no apt repository provides fio: run 'apt-get update', or set FIO_SOURCE"
   apt=(apt-get -qq -o "Dir::Etc::SourceList=$work/sources.list" -o "Dir::Etc::SourceParts=$work/parts"
     -o "Dir::State::Lists=$work/lists" -o "Dir::Cache=$work")
   { "${apt[@]}" update && "${apt[@]}" source "fio=$1" && (cd fio-*/ && ./configure --disable-native); } >log 2>&1 ||
-    { tail -n 5 log >&2; die "cannot get the source of fio $1; FIO_SOURCE names a source tree of your own"; }
+    { tail -n 5 log >&2; die "cannot get the source of fio $1; set FIO_SOURCE to a source tree"; }
   mv -T fio-*/ "$2"
 )
 

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# The load that pgo.sh runs on its instrumented build ($PFLEX). The compiler optimises for size whatever does not run here, so each
-# path that carries data must. A process writes its counts only when it ends in order.
+# The training workload for the instrumented build of pgo.sh ($PFLEX). It must cover every data path, because the
+# compiler optimizes unexecuted code for size. A process writes its profile only on a clean exit.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
 . "$(dirname "$0")/../lib/library.sh"
 
-# job RW BLOCK-SIZE DEPTH FIO-ARGUMENTS...: as a thread, because a forked job ends without writing the library's counts.
+# job RW BLOCK-SIZE DEPTH FIO-ARGUMENTS...: as a thread, because a forked job exits without writing the library's profile.
 job() { fio --name=train --thread --rw="$1" --bs="$2" --iodepth="$3" --size=256m --randrepeat=0 "${@:4}"; }
 
 # block_jobs SECONDS FIO-ARGUMENTS...
@@ -34,7 +34,7 @@ as_root=()
 if "${as_root[@]}" unshare --net --pid --fork --mount-proc true 2>/dev/null; then
   "${as_root[@]}" "$root/scripts/bench/bench-tls.sh" --seconds 1 --rounds 1
 else
-  say "pgo: no network namespace can be made here, so TLS is not trained and may be slower than in the usual build"
+  say "pgo: cannot create a network namespace, so TLS is not trained and may be slower than in the usual build"
 fi
 
 cluster_start pgo 22000
@@ -59,7 +59,7 @@ block_jobs 4 "${library[@]}"
 
 for operation in writes reads; do
   for clients in 1 256; do
-    # The counts of the load generator are not wanted.
+    # Discard the load generator's profile.
     LLVM_PROFILE_FILE=/dev/null "$(dirname "$pflex")/bench-mdm" $operation --system pflex --at "$PFLEX_MDM" --clients $clients --seconds 3
   done
 done

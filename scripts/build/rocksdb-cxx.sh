@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# The C++ compiler of scripts/build/rocksdb.sh, which has RocksDB's sources compiled in batches: one unit that includes a dozen.
+# C++ compiler wrapper for the unity build of rocksdb.sh, in which each batch file includes about a dozen sources.
 # usage: RocksDB's build runs it, as CXX. The compiler itself is PFLEX_CXX, or c++.
 #
-# Files that are included together can clash: by names that are private to each, or by macros. A batch that does not compile
-# is therefore halved until its parts do. Objects of such parts, beyond the one that was asked for, lie beside the
-# batch, where rocksdb.sh finds them.
+# Sources in one batch can conflict through file-local names or macros, so a batch that fails is bisected until its
+# parts compile. The additional objects are left next to the batch, where rocksdb.sh collects them.
 set -euo pipefail
 
 read -ra compiler <<<"${PFLEX_CXX:-c++}" # may be two words, such as `ccache g++`
@@ -18,7 +17,7 @@ for i in "${!args[@]}"; do
 done
 if [ -z "$source" ] || [ -z "$object" ]; then exec "${compiler[@]}" "$@"; fi
 
-# Compiles the batch $1 to the object $2. What the compiler says of a batch that is halved is kept beside it.
+# Compiles the batch $1 to the object $2. The compiler output of a bisected batch is saved next to it.
 compile() {
   local unit=$1 part=${1%.cc} files
   args[source]=$1

@@ -1,15 +1,14 @@
 #!/usr/bin/env bash
 # Compiles RocksDB once per machine instead of once per profile, target directory and clone (it takes about six
 # minutes on two cores), and points cargo at the result by an untracked .cargo/config.toml.
-# usage: rocksdb.sh              makes sure that the library is there and that cargo uses it
-#        rocksdb.sh --print-dir  prints the directory of the library and does nothing
+# usage: rocksdb.sh              builds the library if needed and configures cargo to use it
+#        rocksdb.sh --print-dir  only prints the directory of the library
 #
-# The library comes from the very crate that links it (librocksdb-sys, at the version in Cargo.lock), so it can never
-# differ from the bindings, and is compiled by that crate's own build, with its flags. Only the sources are given to it
-# in batches, each a file that includes a dozen of them, because file by file most of the time goes into the same headers
-# again and again: that takes four times as long. RocksDB keeps itself compilable so (`unity.cc` in its Makefile).
-# The library's directory is named by version and flags: an upgrade finds no library and builds one.
-# Safe when two run at once (a lock), and when interrupted (the library appears by a rename).
+# The library is built by the crate that links it (librocksdb-sys, at the version in Cargo.lock) with that crate's
+# flags, so it always matches the bindings. Sources are compiled in unity batches, which RocksDB supports (`unity.cc` in
+# its Makefile); compiling file by file takes four times as long because of repeated header parsing. The directory name
+# includes the version and flags, so an upgrade triggers a new build. A lock and an atomic rename make concurrent and
+# interrupted runs safe.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
@@ -28,7 +27,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/pflex
 dir=$cache/$key
 if [ "${1:-}" = --print-dir ]; then echo "$dir"; exit; fi
 
-# Prints how far the compiler is, for as long as process $1 lives. The compiler itself prints nothing.
+# Reports progress while process $1 runs, because the compiler prints nothing.
 progress() {
   local objects total start=$SECONDS
   total=$(find "$2/crate/rocksdb/batch" -name '*.cc' | wc -l)
@@ -38,7 +37,7 @@ progress() {
   done
 }
 
-# Writes a package that has nothing but RocksDB in it to directory $1; $2 says where RocksDB comes from.
+# Writes a package that depends only on RocksDB to directory $1; $2 is the dependency's source.
 package() {
   cat >"$1/Cargo.toml" <<TOML
 [package]
@@ -56,16 +55,16 @@ debug = false
 TOML
 }
 
-# Copies the crate's sources to $1/crate and puts batches in the place of its list of files.
+# Copies the crate's sources to $1/crate and replaces its source list with batches.
 batches() {
   local host manifest list=$1/crate/rocksdb_lib_sources.txt
   host=$(cd "$1" && rustc -vV | awk '/^host: / { print $2 }')
   manifest=$(cd "$1" && cargo metadata --quiet --format-version 1 --filter-platform "$host" |
     grep -oE '"manifest_path":"[^"]*/librocksdb-sys[^"/]*/Cargo.toml"' | cut -d '"' -f 4) ||
-    die "cargo did not say where the sources of librocksdb-sys $crate are"
+    die "cargo metadata does not list the sources of librocksdb-sys $crate"
   cp -R "${manifest%/*}" "$1/crate"
   mkdir "$1/crate/rocksdb/batch"
-  # The crate has a build_version.cc of its own and leaves RocksDB's out.
+  # The crate uses its own build_version.cc instead of RocksDB's.
   awk -v files=$batch_files -v dir="$1/crate/rocksdb/" '
     NF && $1 != "util/build_version.cc" {
       if (n++ % files == 0) { close(dir batch); batch = sprintf("batch/batch%02d.cc", n / files); print batch }
@@ -102,7 +101,7 @@ build() {
   wait "$pid" || { tail -n 20 "$work/log" >&2; die "RocksDB did not compile; the whole log is $work/log"; }
   archive=$(find "$work/target" -name librocksdb.a -print -quit)
   [ -s "$archive" ] || die "RocksDB compiled, but left no librocksdb.a under $work/target"
-  # Parts of batches that had to be halved, if any.
+  # Add the objects of bisected batches, if any.
   find "$work/crate/rocksdb/batch" -name '*.o' -exec ar qs "$archive" {} +
   is_complete "$archive" || die "RocksDB compiled without LZ4; the log is $work/log"
   strip --strip-debug -o "$dir/.librocksdb.a.new" "$archive"
@@ -128,7 +127,7 @@ ROCKSDB_LIB_DIR = \"$dir\"
 ROCKSDB_STATIC = \"1\""
 if ! grep -qxF "ROCKSDB_LIB_DIR = \"$dir\"" "$config" 2>/dev/null; then
   if [ -e "$config" ] && grep -qvE '^(\[env\]|ROCKSDB_[A-Z_]+ = .*|)$' "$config"; then
-    say "rocksdb: $config has settings of yours; put these three lines there to use the library:
+    say "rocksdb: $config has custom settings; add these three lines to use the library:
 $wanted"
   else
     mkdir -p "${config%/*}"

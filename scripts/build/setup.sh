@@ -82,13 +82,12 @@ if [ "${1:-all}" = telemetry ]; then
 fi
 if [ "${1:-all}" = postgres ] && ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then missing+=(postgresql); fi
 
-# axe_core: the rules by which tests/console.rs judges whether everybody can use the console, as their makers publish them. Without them
-# all other tests run.
+# axe_core: fetches the accessibility rules for tests/console.rs. All other tests run without them.
 axe_core() {
   local version=4.14.1 dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/axe-core
   if grep -qs "\"version\": \"$version\"" "$dir/node_modules/axe-core/package.json"; then return; fi
   if ! has npm; then
-    say "setup: npm is missing, which gets axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED; apt-get install npm brings it"
+    say "setup: npm is needed to fetch axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED; run apt-get install npm"
     return
   fi
   say "setup: fetching axe-core $version into $dir"
@@ -96,7 +95,7 @@ axe_core() {
   # Without a network each call of make would otherwise wait for minutes.
   npm install --silent --no-audit --no-fund --ignore-scripts --fetch-retries=0 --fetch-timeout=10000 \
     --prefix "$dir" "axe-core@$version" >&2 ||
-    say "setup: npm did not get axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED"
+    say "setup: npm could not fetch axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED"
 }
 
 # nginx_binary: for the test of the manual's proxy. The package is unpacked and not installed, which would start a web server on port 80.
@@ -106,7 +105,7 @@ nginx_binary() {
   say "setup: unpacking nginx into $dir"
   mkdir -p "$dir"
   (cd "$dir" && apt-get download -qq nginx 2>/dev/null && dpkg-deb -x nginx_*.deb . && rm nginx_*.deb) ||
-    say "setup: apt-get did not get nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
+    say "setup: apt-get could not fetch nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
 }
 
 if [ ${#missing[@]} -gt 0 ]; then
@@ -117,7 +116,7 @@ if [ ${#missing[@]} -gt 0 ]; then
   fi
   say "setup: installing ${missing[*]}"
   install=("${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}")
-  # Package lists may be absent or old; they are fetched only when the first try says so.
+  # Package lists may be missing or outdated; update them only if the first attempt fails.
   "${install[@]}" >/dev/null 2>&1 || { "${as_root[@]}" apt-get update -qq >&2 && "${install[@]}" >/dev/null; } ||
     die "apt-get install ${missing[*]} failed (its own message is above)"
 fi

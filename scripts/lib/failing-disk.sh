@@ -1,10 +1,10 @@
-# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
-# A disk of this host that fails when told to, as a second one of a storage server: a loop device over a file that nbdkit serves from
-# memory, every read and write of it with EIO while `failing_disk_fail` says so. Sourced after cluster.sh. Needs root.
+# shellcheck shell=bash disable=SC2154  # variables set by previously sourced scripts
+# A second disk for a server that fails on demand: a loop device backed by nbdkit's memory plugin. All reads and writes
+# return EIO after `failing_disk_fail`. Source after cluster.sh. Requires root.
 
 failing_disk=''
 
-# failing_disk_add SDS: has the pool's copies on it, too, when it returns.
+# failing_disk_add SDS: returns once the new disk holds replicas.
 failing_disk_add() {
   local sds=$1 file=$cluster_dir/failing
   touch "$file"
@@ -18,14 +18,14 @@ failing_disk_add() {
   wait_for 60 "the new disk" \
     sh -c "[ \$('$pflex' device list --sds $sds -o json | jq '[.[] | select(.in_service)] | length') = 2 ]" || return
   wait_for 60 "status --check with two disks" "$pflex" status --check || return
-  # The pool has its groups already: copies come to a new disk by moving.
+  # The pool's PGs are already placed, so the new disk gets replicas only by a rebalance.
   "$pflex" pool rebalance default --wait --timeout 120s >/dev/null
 }
 
 failing_disk_fail() { touch "$cluster_dir/broken"; }
 failing_disk_work() { rm "$cluster_dir/broken"; }
 
-# Before the cluster's directory is removed. The kernel lets go of the disk when its server does.
+# Call before removing the cluster directory. The kernel releases the disk once the server closes it.
 failing_disk_end() {
   if [ -n "$failing_disk" ]; then losetup --detach "$failing_disk"; fi
   if mountpoint -q "$cluster_dir/failing"; then umount --lazy "$cluster_dir/failing"; fi

@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154  # pflex and cluster_dir are those of cluster.sh
-# fio on the client library, against the cluster of a script. Sourced after cluster.sh; needs `make fio-engine`.
+# Runs fio through the client library against the script's cluster. Source after cluster.sh; needs `make fio-engine`.
 
-# library_volume NAME SIZE [CREATE-ARGUMENTS...]: makes a volume and a client for it, and prints fio's arguments, one a line:
+# library_volume NAME SIZE [CREATE-ARGUMENTS...]: creates a volume and a client, and prints fio's arguments, one per line:
 #   mapfile -t target < <(library_volume fast 1GiB); fio --name=job "${target[@]}" ...
 # The client runs inside fio, so cpu_us does not count it.
 library_volume() {
@@ -12,7 +12,7 @@ library_volume() {
   printf '%s\n' "--ioengine=$engine" "--config=$config" "--volume=$1"
 }
 
-# library_client CLIENT VOLUME SIZE [CREATE-ARGUMENTS...]: makes and maps both, and prints the path of the client's configuration.
+# library_client CLIENT VOLUME SIZE [CREATE-ARGUMENTS...]: creates and maps both; prints the client's config path.
 library_client() {
   local dir; dir=$(realpath "$cluster_dir")/$1
   { "$pflex" sdc add "$1" && "$pflex" volume create "$2" --size "$3" "${@:4}" && "$pflex" volume map "$2" "$1"; } >/dev/null || return

@@ -1,8 +1,8 @@
-# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
-# A Prometheus that scrapes the cluster of this script and raises the project's alerts, each at once instead of after its time.
-# Sourced after cluster.sh and telemetry-tools.sh.
+# shellcheck shell=bash disable=SC2154  # variables set by previously sourced scripts
+# A Prometheus that scrapes the script's cluster and evaluates the project's alerts without their `for` delays. Source
+# after cluster.sh and telemetry-tools.sh.
 
-started=() # processes of whoever sources this, ended by started_end
+started=() # background processes that started_end stops
 
 started_end() {
   local pid
@@ -12,7 +12,7 @@ started_end() {
 }
 scraped=''
 
-# scrape_start ADDRESS: returns when it has heard all processes of the cluster.
+# scrape_start ADDRESS: returns once it has scraped all processes of the cluster.
 scrape_start() {
   local dir=$cluster_dir/prometheus port targets=''
   scraped=$1
@@ -29,13 +29,13 @@ CONFIG
   wait_for 30 "series of all seven processes" answers "$scraped" 'count(up{job="pflex"} == 1) == 7'
 }
 
-# ask STORE QUERY: the number of series that it returns; a query that is refused says why.
+# ask STORE QUERY: prints the number of series returned, or the error of a rejected query.
 ask() {
   local answer; answer=$(curl -s --max-time 10 "http://$1/api/v1/query" --data-urlencode "query=$2") || return
   jq -er 'if .status == "success" then .data.result | map(select(.value[1] != "NaN")) | length else error(.error) end' <<<"$answer"
 }
 answers() { [ "$(ask "$1" "$2")" -gt 0 ]; }
 
-# The names of the alerts that are raised now.
+# Prints the names of the firing alerts.
 alerts() { curl -s --max-time 10 "http://$scraped/api/v1/alerts" | jq -er '[.data.alerts[].labels.alertname] | unique | join(" ")'; }
 raised() { [[ " $(alerts) " == *" $1 "* ]]; }

@@ -1,10 +1,10 @@
-# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
-# One more disk of a storage server that is slow, or has no space, when told to: a file in a file system of its own, which freezes for
-# moments, or which something else fills. Sourced after cluster.sh. Needs root.
+# shellcheck shell=bash disable=SC2154  # variables set by previously sourced scripts
+# An extra disk for a server that becomes slow or full on demand: a file in a dedicated file system, which is frozen
+# intermittently or filled up. Source after cluster.sh. Requires root.
 
 small_disk=''
 
-# small_disk_add SDS: has the pool's copies on it, too, when it returns.
+# small_disk_add SDS: returns once the new disk holds replicas.
 small_disk_add() {
   local sds=$1 size=$((1 << 30))
   truncate --size $((size + size / 4)) "$cluster_dir/small.ext4"
@@ -16,7 +16,7 @@ small_disk_add() {
   kill -HUP "$(process_pid "$sds")"
   wait_for 30 "the new disk" \
     sh -c "[ \$('$pflex' device list --sds $sds -o json | jq '[.[] | select(.in_service)] | length') = 2 ]" || return
-  # The pool has its groups already: copies come to a new disk by moving.
+  # The pool's PGs are already placed, so the new disk gets replicas only by a rebalance.
   "$pflex" settings set rebalance.groups_per_device=64 >/dev/null
   "$pflex" pool rebalance default --wait --timeout 60s >/dev/null
 }
@@ -33,7 +33,7 @@ small_disk_slow() {
 }
 small_disk_quick() { rm "$cluster_dir/slow"; wait "$small_disk_slowed"; }
 
-# What was written before can be written again, and nothing else.
+# Fills the file system, so that only overwrites succeed.
 small_disk_fill() {
   local free; free=$(df --output=avail --block-size=1 "$small_disk" | tail -n 1)
   fallocate --length $((free - (4 << 20))) "$small_disk/filler" # takes some space itself
@@ -41,7 +41,7 @@ small_disk_fill() {
 }
 small_disk_empty() { rm "$small_disk/filler" "$small_disk/rest"; }
 
-# Before the cluster's directory is removed. The kernel lets go of the disk when its server does.
+# Call before removing the cluster directory. The kernel releases the disk once the server closes it.
 small_disk_end() {
   if [ -e "$cluster_dir/slow" ]; then small_disk_quick; fi
   if [ -n "$small_disk" ]; then umount --lazy "$small_disk"; fi

@@ -1,13 +1,13 @@
 # shellcheck shell=bash
 # A Vitastor cluster as a peer for benchmarks: etcd, three OSDs on files, and a pool with two copies. Every write is flushed before
-# it is acknowledged (`directsync` with `immediate_commit`), as ours are. Sourced after lib.sh.
+# it is acknowledged (`directsync` with `immediate_commit`), as in pflex. Sourced after lib.sh.
 
 vitastor_pids=()
 
 # vitastor_start BUILD-DIRECTORY DATA-DIRECTORY PORT: uses that port and the next, and sets `vitastor_fio` to fio's arguments.
 vitastor_start() {
   local build=$1 dir=$2 etcd=127.0.0.1:$3 groups=64 osd
-  [ -x "$build/src/osd/vitastor-osd" ] || die "$build is no build directory of Vitastor: it has no src/osd/vitastor-osd"
+  [ -x "$build/src/osd/vitastor-osd" ] || die "$build is not a Vitastor build directory: it has no src/osd/vitastor-osd"
   has etcdctl || die "Vitastor needs etcd: run 'scripts/build/setup.sh peers'"
   mkdir -p "$dir"
   etcd --data-dir "$dir/etcd" --listen-client-urls "http://$etcd" --advertise-client-urls "http://$etcd" \
@@ -16,7 +16,8 @@ vitastor_start() {
   wait_for 30 etcd "${put[@]}" /vitastor/config/global '{"immediate_commit": "all"}'
   "${put[@]}" /vitastor/config/pools "$(jq -cn --argjson groups $groups \
     '{"1": {name: "bench", scheme: "replicated", pg_size: 2, pg_minsize: 1, pg_count: $groups, failure_domain: "osd"}}')" >/dev/null
-  # What its monitor would decide: each OSD leads a third of the groups, half of them with each of the other two.
+  # Replaces Vitastor's monitor: each OSD is primary for a third of the PGs, with secondaries split evenly between the
+  # other two.
   "${put[@]}" /vitastor/pg/config "$(jq -cn --argjson groups $groups '{items: {"1": [range($groups) |
     {"\(. + 1)": {primary: (. % 3 + 1), osd_set: [. % 3 + 1, (. + 1 + . % 2) % 3 + 1]}}] | add}}')" >/dev/null
   for osd in 1 2 3; do
@@ -26,7 +27,7 @@ vitastor_start() {
       --journal_offset 0 --meta_offset $((32 << 20)) --data_offset $((64 << 20)) \
       --data_io directsync --disable_data_fsync 1 --immediate_commit all >"$dir/osd$osd.log" 2>&1 & vitastor_pids+=($!)
   done
-  wait_for 60 "the groups of Vitastor" sh -c \
+  wait_for 60 "Vitastor's PGs" sh -c \
     "etcdctl --endpoints $etcd get --prefix /vitastor/pg/state/ | grep -cF '[\"active\"]' | grep -qx $groups"
   # shellcheck disable=SC2034  # read by the script that sources this file
   vitastor_fio="--thread --ioengine=$build/src/client/libfio_vitastor.so --etcd=$etcd --pool=1 --inode=1"

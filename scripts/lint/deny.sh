@@ -1,11 +1,11 @@
 #!/bin/sh
-# Licences, origins and known advisories of all dependencies, by deny.toml. Without the advisory database, which is on GitHub, it
-# says that advisories were not checked, and ends well: nothing was found wrong.
+# Checks the licenses, sources and advisories of all dependencies against deny.toml. If the advisory database on GitHub
+# is unreachable, it warns that advisories were not checked and succeeds.
 set -eu
 cd "$(dirname "$0")/../.."
 
 if ! cargo deny --version >/dev/null 2>&1; then
-	echo "deny: installing cargo-deny, which takes some minutes once"
+	echo "deny: installing cargo-deny, which takes a few minutes"
 	cargo install --quiet --locked cargo-deny
 fi
 
@@ -16,7 +16,7 @@ trap 'rm -f "$log"' EXIT
 if cargo deny check advisories >"$log" 2>&1; then
 	cat "$log"
 elif grep -q "failed to fetch advisory database" "$log"; then
-	echo "deny: the advisory database cannot be had, so ADVISORIES WERE NOT CHECKED"
+	echo "deny: the advisory database is unreachable, so ADVISORIES WERE NOT CHECKED"
 else
 	cat "$log"
 	exit 1

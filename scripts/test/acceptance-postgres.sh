@@ -1,15 +1,14 @@
-# shellcheck shell=bash disable=SC2154  # variables of the scripts that are sourced before
-# A check of acceptance.sh: a PostgreSQL on a volume, under pgbench, while every process of the cluster is restarted, in order
-# and by SIGKILL, one after the other, and all of them are killed at once in the end.
+# shellcheck shell=bash disable=SC2154  # variables set by previously sourced scripts
+# An acceptance.sh check: PostgreSQL runs pgbench on a volume while each cluster process is restarted in turn,
+# gracefully and by SIGKILL. Finally all processes are killed at once.
 #
-# pgbench moves money: each transaction adds one amount to an account, a teller and a branch, and writes it into the history. So
-# the four sums agree at every moment, and a write that was lost, torn or applied twice shows in them. The database has
-# checksums of its own.
+# Each pgbench transaction adds one amount to an account, a teller, a branch and the history. The four sums therefore
+# always agree, unless a write was lost, torn or applied twice. Data checksums are enabled as well.
 
 postgres_socket=/mnt/pflex/socket
 postgres_data=/mnt/pflex/fs/data
 
-# The server refuses to be root.
+# PostgreSQL refuses to run as root.
 as_postgres() { setpriv --reuid=postgres --regid=postgres --init-groups env -C / PATH="$postgres_bin:$PATH" "$@"; }
 sql() { as_postgres psql -h "$postgres_socket" -qAtX -v ON_ERROR_STOP=1 -d postgres -c "$1"; }
 
@@ -18,7 +17,7 @@ postgres_start() {
     -o "-c listen_addresses='' -c unix_socket_directories=$postgres_socket -c checkpoint_timeout=30s -c max_wal_size=256MB" >/dev/null
 }
 
-# The sums of accounts, tellers, branches and the history, of one moment; fails unless they agree.
+# Fails unless the sums of accounts, tellers, branches and history agree in one snapshot.
 postgres_sums() {
   local sums; sums=$(sql "select (select sum(abalance) from pgbench_accounts), (select sum(tbalance) from pgbench_tellers),
     (select sum(bbalance) from pgbench_branches), (select coalesce(sum(delta), 0) from pgbench_history)") || return
@@ -26,20 +25,20 @@ postgres_sums() {
 }
 postgres_transactions() { sql 'select count(*) from pgbench_history'; }
 
-# postgres_goes_on WHEN: more transactions are committed, no client of pgbench has given up, and the sums agree.
+# postgres_goes_on WHEN: more transactions are committed, no pgbench client has aborted, and the sums agree.
 postgres_goes_on() {
-  local before end; before=$(postgres_transactions) || fail "$1: the database does not answer: $(tail -n 2 "$disk_root/log/postgres")"
+  local before end; before=$(postgres_transactions) || fail "$1: the database does not respond: $(tail -n 2 "$disk_root/log/postgres")"
   end=$(($(now_ms) + 120000))
   until [ "$(postgres_transactions)" -gt $((before + 50)) ]; do
     [ "$(now_ms)" -lt "$end" ] || fail "$1: nothing is committed for 120 s"
     sleep 0.2
   done
-  kill -0 "$postgres_load" 2>/dev/null || fail "$1: pgbench has ended: $(tail -n 3 "$disk_root/log/pgbench")"
+  kill -0 "$postgres_load" 2>/dev/null || fail "$1: pgbench has exited: $(tail -n 3 "$disk_root/log/pgbench")"
   if grep -qE 'abort|ERROR|FATAL' "$disk_root/log/pgbench"; then fail "$1: $(grep -E 'abort|ERROR|FATAL' "$disk_root/log/pgbench" | head -n 2)"; fi
   if grep -qE 'PANIC|FATAL|could not (read|write|fsync)' "$disk_root/log/postgres"; then
     fail "$1: $(grep -E 'PANIC|FATAL|could not' "$disk_root/log/postgres" | head -n 2)"
   fi
-  if disk_has_errors; then fail "$1: the file system met an error"; fi
+  if disk_has_errors; then fail "$1: the file system reported an error"; fi
   postgres_sums || fail "$1: the sums of the tables differ"
 }
 
@@ -55,18 +54,18 @@ check_postgres() {
   as_postgres initdb --data-checksums --auth=trust -D "$postgres_data" >/dev/null
   postgres_start
   as_postgres pgbench -h "$postgres_socket" -q -i -s 10 postgres >/dev/null 2>&1
-  # A check that never failed proves nothing.
+  # Verify that the check detects a planted inconsistency.
   sql 'update pgbench_accounts set abalance = 1 where aid = 7'
-  if postgres_sums 2>/dev/null; then fail "does not see that an account has money from nowhere"; fi
+  if postgres_sums 2>/dev/null; then fail "the check missed a planted inconsistency"; fi
   sql 'update pgbench_accounts set abalance = 0 where aid = 7'
   # shellcheck disable=SC2094  # pgbench is the program, and the name of its log
   (cd "$disk_root/log" && as_postgres env -C "$disk_root/log" pgbench -h "$postgres_socket" -n -c 4 -T 7200 --log postgres >pgbench 2>&1) & postgres_load=$!
-  postgres_goes_on "before anything happened"
+  postgres_goes_on "before the first restart"
   began=$(now_ms)
   for name in $(cluster_processes); do
     for how in stop kill; do
       "process_$how" "$name" || fail "$how $name"
-      # Without its client the database can only wait.
+      # The database blocks while its client is down.
       [ "$name" = sdc1 ] || postgres_goes_on "after $how of $name"
       process_start "$name"
       wait_for 120 "status --check" "$pflex" status --check || fail "not healthy after $how of $name and its start"
@@ -79,12 +78,12 @@ check_postgres() {
   cluster_up
   postgres_goes_on "after everything was killed at once"
   began=$((($(now_ms) - began) / 1000))
-  # Not SIGINT: whoever starts this script in the background has it ignored in all that it starts.
+  # Not SIGINT: child processes ignore it when this script runs in the background.
   kill -TERM "$(pgrep -u postgres -x pgbench)"
   wait "$postgres_load" || true
   transactions=$(postgres_transactions)
   longest=$(cat "$disk_root"/log/pgbench_log.* | awk '$3 > most { most = $3 } END { print int(most / 1000) }')
-  # All of it once more from the volume, with nothing in memory.
+  # Verify again from the volume, with cold caches.
   as_postgres pg_ctl stop -w -m fast -D "$postgres_data" >/dev/null
   umount "$disk_root/fs"
   e2fsck -fn "$disk_root/disk/file" >"$cluster_dir/e2fsck" 2>&1 || fail "e2fsck: $(tail -n 3 "$cluster_dir/e2fsck")"

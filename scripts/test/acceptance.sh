@@ -1,21 +1,21 @@
 #!/usr/bin/env bash
-# Kills processes of a cluster under load and says whether it kept its promises, one PASS or FAIL line each.
+# Injects faults into a cluster under load and checks its guarantees. Prints one PASS or FAIL line per check.
 # usage: acceptance.sh [--seconds 60] [--kill-at 20] [CHECK...]      default: all checks
 #   leader     the MDM leader dies: no IO error, data verifies, longest stall under 1 s
-#   sds        a storage server dies: the same under 5 s, and it comes back into sync by itself
-#   freeze     a storage server is stopped (SIGSTOP) and later goes on: the same under 5 s
-#   device     one of two disks of a storage server fails, every read and write of it: the same under 1 s
-#   groups     the placement groups of the pool double twice, one time right after the other: the same under 1 s
-#   quorum     the leader dies: a volume is created within 2 s; two of three MDMs die: IO goes on, creates fail with
+#   sds        a storage server dies: the same under 5 s, and it resyncs automatically
+#   freeze     a storage server is stopped (SIGSTOP) and later resumed: the same under 5 s
+#   device     one of two disks of a storage server fails all reads and writes: the same under 1 s
+#   groups     the placement groups of the pool are split twice in a row: the same under 1 s
+#   quorum     the leader dies: a volume is created within 2 s; two of three MDMs die: IO continues, creates fail with
 #              exit status 6 in time, and both work again once one MDM is back
-#   tail       the leader dies under 4 KiB writes at depth 4, three times: p99.9 within 2 times of the runs between without
-#   outage     no MDM at all for 30 s under 4 KiB writes at depth 4, until they are back: no request is sent twice
-#   crash      everything dies at once under writes: every acknowledged synced write is there
-#   full       file systems on a pool without room: files are deleted, and writing goes on, on ext4 and xfs
-#   restarts   the client that serves a file system is restarted ten times in order: no error, every synced file is there
+#   tail       the leader dies under 4 KiB writes at depth 4, three times: p99.9 at most twice that of runs without a kill
+#   outage     no MDM at all for 30 s under 4 KiB writes at depth 4, until they are back: no request is retried
+#   crash      everything dies at once under writes: every acknowledged synced write survives
+#   full       file systems on a full pool: files can be deleted and writes resume, on ext4 and xfs
+#   restarts   the client that serves a file system is restarted gracefully ten times: no error, no synced file lost
 #   self-test  the checker of `crash` finds a planted loss (no cluster needed)
-#   postgres   only when asked for, ten minutes: a PostgreSQL under pgbench while every process is restarted, in order and by
-#              SIGKILL, one after the other: no error, and the sums of its tables agree after each
+#   postgres   on request only, ten minutes: PostgreSQL under pgbench while each process is restarted gracefully and by
+#              SIGKILL: no error, and the sums of its tables agree after each
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
@@ -31,7 +31,7 @@ while [ $# -gt 0 ]; do
     --seconds) seconds=$2; shift 2 ;;
     --kill-at) kill_at=$2; shift 2 ;;
     leader | sds | freeze | device | groups | quorum | tail | outage | crash | full | restarts | self-test | postgres) checks+=("$1"); shift ;;
-    *) die "unknown argument $1 (see the head of scripts/test/acceptance.sh)" ;;
+    *) die "unknown argument $1 (see the usage in scripts/test/acceptance.sh)" ;;
   esac
 done
 [ ${#checks[@]} -gt 0 ] || checks=(self-test leader sds freeze device groups quorum tail outage crash full restarts)
@@ -40,14 +40,14 @@ done
 pass() { printf 'PASS %-9s %s\n' "$check" "$*"; }
 fail() { printf 'FAIL %-9s %s\n' "$check" "$*"; exit 1; }
 
-# load VOLUME SECONDS: random 4 KiB writes at depth 8, each read back and compared soon after, for so long.
-# verify_backlog makes fio verify while it writes; by itself it would only after a whole pass over the volume.
+# load VOLUME SECONDS: random 4 KiB writes at depth 8. verify_backlog makes fio verify during the run instead of after a
+# full pass over the volume.
 load() {
   fio --name=load --ioengine=nbd --uri="$(nbd_uri "$1")" --rw=randwrite --bs=4k --iodepth=8 --size=512m \
     --verify=crc32c --verify_backlog=4096 --verify_fatal=1 --verify_state_save=0 --runtime="$2" --time_based \
     --output-format=json --output="$cluster_dir/fio.out" >/dev/null 2>"$cluster_dir/fio.err"
 }
-# Prints: writes, reads that verified, and the longest that one IO took in ms (nothing stalls longer than that).
+# Prints the number of writes, the number of verified reads, and the maximum latency in ms (an upper bound on stalls).
 load_result() {
   sed -n '/^{/,$p' "$cluster_dir/fio.out" | jq -r '.jobs[0] |
     [.write.total_ios, .read.total_ios, ([.write.clat_ns.max, .read.clat_ns.max] | max / 1e6 | floor)] | @tsv'
@@ -68,7 +68,7 @@ killed_under_load() { # VICTIM-COMMAND LIMIT-MS
   victim=$($1); process_kill "$victim"
   load_judged "$2"
 }
-healthy_again() { # WHAT HAPPENED BEFORE
+healthy_again() { # PRECEDING-EVENT
   local start; start=$(now_ms)
   wait_for 120 "status --check" "$pflex" status --check || fail "not healthy 120 s after $1"
   pass "$verdict; healthy $(($(now_ms) - start)) ms after $1"
@@ -82,7 +82,7 @@ check_sds() {
   healthy_again "the restart of $victim, killed at $kill_at s"
 }
 
-# What it had in its hands when it was stopped must not take effect when it goes on.
+# Requests that were in flight when the server was stopped must not take effect when it resumes.
 check_freeze() {
   local frozen
   volume_ready load 1GiB
@@ -93,7 +93,7 @@ check_freeze() {
   sleep "$((seconds - kill_at - 5 > 5 ? seconds - kill_at - 5 : 5))"
   kill -CONT "$frozen"
   load_judged 5000
-  healthy_again "sds1, stopped at $kill_at s, went on"
+  healthy_again "sds1, stopped at $kill_at s, resumed"
 }
 
 check_device() {
@@ -104,7 +104,7 @@ check_device() {
   sleep "$kill_at"
   failing_disk_fail
   load_judged 1000
-  grep -q "the device is down until it is reopened" "$cluster_dir/sds1/log" || fail "nothing failed: the disk had nothing to do"
+  grep -q "the device is down until it is reopened" "$cluster_dir/sds1/log" || fail "the device did not go down: it received no IO"
   "$pflex" down --dir "$cluster_dir" >/dev/null 2>&1 || true
   failing_disk_end
   trap 'cluster_end $?' EXIT
@@ -133,7 +133,7 @@ check_quorum() {
   local first second took status=0 start
   volume_ready load 1GiB
   first=$(leader); process_kill "$first"
-  took=$(create_in_time after-leader 2000) || fail "volume create after the leader's death: ${took:-failed} ms (limit 2000)"
+  took=$(create_in_time after-leader 2000) || fail "volume create after the leader was killed: ${took:-failed} ms (limit 2000)"
   second=$(leader)
   load load 20 & load=$!
   sleep 5; process_kill "$second"
@@ -146,10 +146,11 @@ check_quorum() {
   process_start "$second"
   wait_for 15 "volume create with two of three MDMs" create_in_time quorum-back 5000 || fail "no create after $second came back"
   load load 5 & load=$!; verdict_before=$verdict; load_judged 1000
-  pass "create $took ms after the leader's death; without quorum: exit status 6 after $start ms, $verdict_before; all well again"
+  pass "create $took ms after the leader was killed; without quorum: exit status 6 after $start ms, $verdict_before; recovered"
 }
 
-# 4 KiB writes at depth 4 for $1 seconds over chunks that are there; `writes_end` waits for it: p99.9 is in $us then, the longest in $most (ms).
+# 4 KiB writes at depth 4 to allocated chunks for $1 seconds. `writes_end` waits for them, then sets $us to p99.9 and
+# $most to the maximum latency in ms.
 writes() {
   fio --name=writes --ioengine=nbd --uri="$(nbd_uri load)" --rw=randwrite --bs=4k --iodepth=4 --size=512m --norandommap=1 \
     --percentile_list=99.9 --runtime="$1" --time_based --output-format=json --output="$cluster_dir/fio.out" \
@@ -185,8 +186,8 @@ check_tail() {
   pass "$verdict"
 }
 
-# What the client counted of its requests to the volume: sent again, failed.
-counted() { "$pflex" sdc stats sdc1 -o json | jq -r '.[] | select(.volume == "load") | "\(.retries) sent again, \(.errors) failed"'; }
+# Prints the client's retry and error counters for the volume.
+counted() { "$pflex" sdc stats sdc1 -o json | jq -r '.[] | select(.volume == "load") | "\(.retries) retried, \(.errors) failed"'; }
 
 check_outage() {
   local n us most before after quiet
@@ -221,7 +222,7 @@ check_crash() {
   pass "${#pids[@]} processes killed at once; $(cat "$cluster_dir/writer"); $result"
 }
 
-# The checker against a server in memory: right as long as nothing is lost, and not after one block went back to zero.
+# Tests the checker against an in-memory server: it must pass on intact data and fail after a block is zeroed.
 check_self-test() {
   local block port=29999
   scratch=$(mktemp -d) # global, as is server: the trap reads them
@@ -230,14 +231,14 @@ check_self-test() {
   trap 'kill "$server"; rm -rf "$scratch"' EXIT
   wait_for 5 nbdkit nbdinfo --size "nbd://127.0.0.1:$port/"
   "$root/scripts/test/acked_writes.py" write "nbd://127.0.0.1:$port/" "$state" 1 >/dev/null
-  "$root/scripts/test/acked_writes.py" check "nbd://127.0.0.1:$port/" "$state" >/dev/null || fail "reports a loss where there is none"
+  "$root/scripts/test/acked_writes.py" check "nbd://127.0.0.1:$port/" "$state" >/dev/null || fail "the checker reports a loss on intact data"
   block=$(jq -r '[.blocks | to_entries[] | select(.value[0] > 0)][0].key' "$state")
   qemu-io -f raw -c "write -z $((block * 4096)) 4k" "nbd://127.0.0.1:$port/" >/dev/null
-  if "$root/scripts/test/acked_writes.py" check "nbd://127.0.0.1:$port/" "$state" >/dev/null; then fail "does not see that block $block was lost"; fi
+  if "$root/scripts/test/acked_writes.py" check "nbd://127.0.0.1:$port/" "$state" >/dev/null; then fail "the checker missed the loss of block $block"; fi
   pass "the checker finds a planted loss"
 }
 
-# One check runs here; several run each in a process and a cluster of its own, so that one failure stops no other.
+# A single check runs in this process. Several checks each get their own process and cluster, so failures are isolated.
 if [ ${#checks[@]} = 1 ]; then
   check=${checks[0]}
   case $check in

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The main job on real input: a file system full of real files goes to a volume over NBD while the MDM leader and
-# then a storage server are killed with SIGKILL; it is read back before anything is repaired, and compared.
+# Copies a file system of real files to a volume over NBD while the MDM leader and then a server are killed with
+# SIGKILL. Reads it back before any repair and compares it.
 # usage: demo.sh
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -10,7 +10,7 @@ started=$(now_ms)
 at() { local t=$(($(now_ms) - started)); printf '[%3d.%02d s] %s\n' $((t / 1000)) $((t % 1000 / 10)) "$*"; }
 mib() { du -sm "$@" 2>/dev/null | awk '{ s += $1 } END { print s + 0 }'; }
 
-# 1. A directory tree of 200 to 300 MiB: this project, and what else the machine has.
+# 1. A directory tree of 200 to 300 MiB: this project, plus system directories.
 plant_tree() {
   local tree=$1 dir
   mkdir -p "$tree/pflex"
@@ -36,7 +36,7 @@ volume_ready demo-fs "${size}MiB" || die "the volume demo-fs cannot be opened"
 uri=$(nbd_uri demo-fs)
 at "volume demo-fs is at $uri"
 
-# 2. Copy it, one request at a time so that it lasts; qemu-img prints its progress after each \r.
+# 2. Copy it, one request at a time to slow it down; qemu-img prints its progress after each \r.
 progress=$cluster_dir/progress
 mkfifo "$progress"
 qemu-img convert -n -p -m 1 -f raw -O raw -t writeback "$image" "$uri" >"$progress" &
@@ -57,19 +57,19 @@ while IFS= read -r -d $'\r' line; do
   fi
 done <"$progress"
 wait "$writer" || die "the copy failed"
-[ -n "$dead_sds" ] || die "the copy was over before the kills"
+[ -n "$dead_sds" ] || die "the copy finished before the kills"
 at "copied and flushed without an error; the longest pause was $longest ms"
 
-# 3. Read it back from what is left.
+# 3. Read it back from the remaining servers.
 nbdcopy "$uri" "$cluster_dir/back"
 after=$(sha256sum <"$cluster_dir/back")
 [ "$before" = "$after" ] || die "checksums differ: wrote ${before%% *}, read ${after%% *}"
-at "read back with $dead_mdm and $dead_sds still dead: sha256 ${after:0:16}... is the same"
+at "read back with $dead_mdm and $dead_sds still down: sha256 ${after:0:16}... is the same"
 e2fsck -fn "$cluster_dir/back" >"$cluster_dir/e2fsck.log" 2>&1 || { cat "$cluster_dir/e2fsck.log" >&2; die "e2fsck found damage"; }
 at "e2fsck -fn: $(tail -n 1 "$cluster_dir/e2fsck.log" | sed 's/.*: //')"
 
-# 4. Bring the dead back.
+# 4. Restart the killed processes.
 cluster_up
 at "started $dead_mdm and $dead_sds again"
 wait_for 120 "a healthy cluster" "$pflex" status --check || { "$pflex" status >&2; die "the cluster did not recover"; }
-at "pflex status --check: healthy, nothing done by hand"
+at "pflex status --check: healthy, no manual repair"

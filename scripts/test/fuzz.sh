@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Fuzzes what comes in from the network, guided by what the inputs reach (libFuzzer). What was found to reach something new stays in
-# `target/fuzz/corpus` for the next run; an input that ends in a panic is written to `target/fuzz/found`, and its command is printed.
+# Runs coverage-guided fuzzing (libFuzzer) on the network parsers. The corpus is kept in `target/fuzz/corpus`. An input
+# that causes a panic is saved in `target/fuzz/found`, and the command to reproduce it is printed.
 # usage: fuzz.sh [--minutes 60] [TARGET...]   targets: nbd data messages; they share the time
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -18,7 +18,7 @@ cd "$(dirname "$0")/../.."
 # The same versions as the product's.
 cp Cargo.lock fuzz/Cargo.lock
 triple=$(rustc -vV | sed -n 's/^host: //p')
-# What `cargo fuzz` passes, too, without sanitizers: those need a nightly compiler, and find little in code without `unsafe`.
+# The flags of `cargo fuzz` without sanitizers, which need a nightly compiler and find little in safe code.
 coverage="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters
   -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1"
 say "fuzz: compiling"

@@ -6,7 +6,7 @@ set -euo pipefail
 "$@" &
 test_pid=$!
 (
-  # Ever longer gaps reach both tests of milliseconds and tests of seconds.
+  # Increasing gaps cover both short and long tests.
   for longest_gap_ms in 20 40 100 300 1000 3000 3000 10000; do
     sleep "$((RANDOM % longest_gap_ms))e-3"
     kill -STOP "$test_pid"

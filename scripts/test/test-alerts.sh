@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Each alert is raised by what it is about: a cluster of its own is hurt in one way after the other, under load, and a Prometheus that
-# scrapes it must raise the alert. No alert is raised before its fault, and what is mended ends it.
-# usage: test-alerts.sh      As root also those alerts that need a disk which is slow or full, or access to a server's memory.
+# Injects one fault after another into a cluster under load and checks that Prometheus fires the matching alerts. No
+# alert may fire before its fault, and each must resolve after the repair.
+# usage: test-alerts.sh      As root, also tests the alerts that need a slow or full disk or access to server memory.
 #
-# PflexDeviceLost is left to test-telemetry.sh, where a disk fails.
+# PflexDeviceLost is covered by test-telemetry.sh, where a disk fails.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
@@ -20,28 +20,28 @@ end() {
   cluster_end "$status"
 }
 
-# fault TEXT ALERT...: what is about to be done, and the alerts that it must raise and that nothing has raised before.
+# fault TEXT ALERT...: announces a fault and the alerts that it must trigger, which must not be firing yet.
 fault() {
   local alert; expected=("${@:2}")
   say "alerts: $1"
   for alert in "${expected[@]}"; do
-    if raised "$alert"; then die "$alert was raised before that"; fi
+    if raised "$alert"; then die "$alert fired before its fault"; fi
   done
 }
 raises() {
   local alert
   for alert in "${expected[@]}"; do
-    wait_for 60 "the alert $alert" raised "$alert" || die "these are raised: $(alerts)"
+    wait_for 60 "the alert $alert" raised "$alert" || die "firing alerts: $(alerts)"
   done
 }
-# What is mended ends its alert. Those two look back over five minutes.
+# Alerts resolve after the repair, except for these two, which have a five-minute window.
 ended() { ! alerts | tr ' ' '\n' | grep -qvx -e '' -e PflexRequestsFail -e PflexWritesSlow; }
 mended() {
-  wait_for 60 "status --check" "$pflex" status --check || die "it is not mended"
-  wait_for 90 "the end of its alerts" ended || die "these are raised still: $(alerts)"
+  wait_for 60 "status --check" "$pflex" status --check || die "the cluster did not recover"
+  wait_for 90 "the alerts to resolve" ended || die "alerts still firing: $(alerts)"
 }
 
-# Damages a block of file $1 on all disks that have it, as soon as two have.
+# Corrupts the first block of file $1 on every disk that stores it. Fails until two disks do.
 damage() {
   python3 - "$@" <<'PYTHON'
 import mmap, sys
@@ -62,8 +62,8 @@ for disk, place in places:
 PYTHON
 }
 
-# Does what bad memory does to server $2: the first block of file $1 changes together with its checksum, so the copy is sound by itself
-# and only a comparison with the other copy shows it. Fails if the server has no copy of the block.
+# Simulates memory corruption on server $2: changes the first block of file $1 together with its checksum, so that only
+# a comparison of replicas detects it. Fails if the server has no replica of the block.
 corrupt_copy() {
   "$root/scripts/test/corrupt_copy.py" "$1" "$(process_pid "$2")" "$cluster_dir/$2/device0"
 }
@@ -82,17 +82,17 @@ volume_ready precious 8MiB || die "the volume cannot be opened"
 
 head -c 1M /dev/urandom >"$cluster_dir/noise"
 nbdcopy --request-size=1048576 "$cluster_dir/noise" "$(nbd_uri precious)"
-# Many who write now and then: one that waits holds up none of the others.
+# Many low-rate writers, so that a blocked one does not delay the others.
 fio --ioengine=nbd --uri="$(nbd_uri measured)" --bs=4k --time_based --runtime=1200 --output=/dev/null --thread \
   --name=load --rw=randwrite --size=64m --numjobs=32 --rate_iops=5 & started+=($!)
 wait_for 30 "writes in Prometheus" answers "$scraped" 'rate(pflex_sdc_io_duration_seconds_count{pflex_operation="write"}[20s]) > 0'
-if [ -n "$(alerts)" ]; then die "nothing was hurt, and these are raised: $(alerts)"; fi
+if [ -n "$(alerts)" ]; then die "alerts are firing before any fault: $(alerts)"; fi
 
-fault "a block rots on both copies, a scrub finds it, and an application reads it" \
+fault "a block is corrupted on both replicas, a scrub finds it, and an application reads it" \
   PflexDataUnreadable PflexClusterCritical PflexRequestsFail
 wait_for 30 "the block on two disks" damage "$cluster_dir/noise" "$cluster_dir"/sds?/device0 ${small_disk:+"$small_disk/device"}
 wait_for 30 "a scrub that finds it" scrub_fails
-if nbdcopy "$(nbd_uri precious)" "$cluster_dir/read" 2>/dev/null; then die "what rotted could be read"; fi
+if nbdcopy "$(nbd_uri precious)" "$cluster_dir/read" 2>/dev/null; then die "the corrupted block was readable"; fi
 raises
 nbdcopy --request-size=1048576 "$cluster_dir/noise" "$(nbd_uri precious)"
 "$pflex" pool scrub default --wait >/dev/null
@@ -105,7 +105,7 @@ if [ -n "$small_disk" ]; then
   small_disk_quick
 fi
 
-fault "sds3 hangs, and the MDMs are told to wait for it" PflexServerUnreached PflexClusterStalled
+fault "sds3 hangs, and the MDMs' failure timeouts are raised" PflexServerUnreached PflexClusterStalled
 "$pflex" settings set liveness.silence_ms=60000 liveness.device_stall_ms=60000 health.stale_ms=15000 >/dev/null
 hangs=$(process_pid sds3)
 kill -STOP "$hangs"
@@ -122,7 +122,7 @@ else
 fi
 process_kill sds2
 process_kill sds3
-# Whole chunks go to their place on the disk at once.
+# Full-chunk writes bypass the journal.
 fio --ioengine=nbd --uri="$(nbd_uri measured)" --bs=1m --output=/dev/null --name=whole --rw=write --size=64m --iodepth=64 & started+=($!)
 raises
 if [ -n "$small_disk" ]; then small_disk_empty; fi
@@ -134,13 +134,13 @@ fault "an application fills the pool" PflexPoolFilling
 "$pflex" rebuild policy --spare 50 --pool default >/dev/null # so that it is full sooner
 volume_ready heap 4GiB || die "the volume cannot be opened"
 fio --ioengine=nbd --uri="$(nbd_uri heap)" --bs=1m --output=/dev/null --name=fill --rw=write --size=4g --iodepth=8 2>/dev/null &&
-  die "more was written than there is room for"
+  die "writes beyond the pool's capacity succeeded"
 raises
 "$pflex" volume unmap heap sdc1 >/dev/null
 "$pflex" volume delete heap --yes >/dev/null
 mended
 
-fault "a volume on a schedule has as many snapshots as it may" PflexScheduleFailing
+fault "a volume on a schedule reaches its snapshot limit" PflexScheduleFailing
 "$pflex" volume create crowded --size 8MiB >/dev/null
 for n in $(seq 126); do "$pflex" snapshot create "crowded@n$n" >/dev/null; done
 "$pflex" schedule create often --every 1m --keep 1 >/dev/null
@@ -158,9 +158,9 @@ process_start mdm1
 process_start mdm2
 mended
 
-# Last, because this alert looks back over an hour.
+# Last, because this alert has a one-hour window.
 if [ "$(id -u)" = 0 ]; then
-  fault "bad memory changes a block and its checksum on one copy, and a scrub compares the copies" PflexCopiesDiffer
+  fault "bad memory changes a block and its checksum on one replica, and a scrub compares the replicas" PflexCopiesDiffer
   volume_ready doomed 8MiB || die "the volume cannot be opened"
   head -c 1M /dev/urandom >"$cluster_dir/noise"
   nbdcopy --request-size=1048576 "$cluster_dir/noise" "$(nbd_uri doomed)"
@@ -168,4 +168,4 @@ if [ "$(id -u)" = 0 ]; then
   "$pflex" pool scrub default --wait >/dev/null || true
   raises
 fi
-say "alerts: each was raised by its fault"
+say "alerts: each fault triggered its alerts"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Gets what the tests in scripts/test/deploy/ need into the user's cache, and runs them in a network, a process tree and mounts of their
-# own. The pflex packages are installed only in throw-away hosts, never on this machine.
+# Downloads the dependencies of scripts/test/deploy/ into the user's cache and runs those tests in private network, PID
+# and mount namespaces. The pflex packages are installed only on disposable hosts, never on this machine.
 # usage: test-deploy.sh [package|guide|upgrade|compose|helm]...      default: all. PREVIOUS: a binary of the previous release
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -13,7 +13,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/deploy
 [ $# -gt 0 ] || set -- package guide upgrade compose helm
 mkdir -p "$cache" "$target_dir/scratch"
 
-# A minimal system of this machine's release, so that a dependency that the package forgets is missed.
+# A minimal system of this machine's release, so that undeclared package dependencies cause failures.
 # shellcheck disable=SC1091
 release=$(. /etc/os-release && echo "$VERSION_CODENAME")
 base=$cache/root-$release
@@ -49,11 +49,11 @@ if [[ $* = *upgrade* ]] && [ -z "${PREVIOUS:-}" ]; then
   fi
 fi
 
-# Each host's systemd gets a control group below this one. All else vanishes with the namespaces.
+# Each host's systemd gets a control group below this one. Everything else is removed with the namespaces.
 hierarchy=$(findmnt --noheadings --first-only --types cgroup2 --output TARGET) || die "cgroup2 is not mounted"
 cgroup=$hierarchy/pflex-deploy.$$
 mkdir "$cgroup"
-trap 'wait_for 30 "the hosts to end" find "$cgroup" -depth -type d -delete' EXIT
+trap 'wait_for 30 "the hosts to stop" find "$cgroup" -depth -type d -delete' EXIT
 scratch=$(mktemp -d "$target_dir/scratch/deploy.XXXXXX")
 PFLEX=${PFLEX:-$target_dir/release/pflex} PREVIOUS=${PREVIOUS:-} setpriv --pdeathsig KILL \
   unshare --net --pid --fork --kill-child --mount-proc \

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Real PowerFlex clients from PyPI against a real cluster. Each story runs twice, the second time while the MDM leader is killed.
 # usage: test-powerflex.sh [PART...]   stories: PyPowerFlex 1.14 and 2.0; ansible: the collection 2.6 and 3.0; cinder: its REST client
-#                                      (these three by default); quick: PyPowerFlex 2.0 once, for `make test`; load: calls a second
+#                                      (these three by default); quick: PyPowerFlex 2.0 once, for `make test`; load: calls per second
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
@@ -13,7 +13,7 @@ for part; do [[ $part =~ ^(quick|stories|ansible|cinder|load)$ ]] || die "there 
 
 pip() { python3 -m pip "$1" --quiet --disable-pip-version-check "${@:2}" >&2; }
 
-# package NAME==VERSION [PIP-ARGUMENTS...]: installs it once, in a directory of its own under $cache.
+# package NAME==VERSION [PIP-ARGUMENTS...]: installs it once, in a separate directory under $cache.
 package() {
   [ ! -d "$cache/$1" ] || return 0
   say "test-powerflex: installing $1"
@@ -21,7 +21,7 @@ package() {
   PIP_ROOT_USER_ACTION=ignore pip install --no-compile --no-warn-conflicts --target "$cache/$1.new" "$@" && mv "$cache/$1.new" "$cache/$1"
 }
 
-# collection ansible==VERSION: takes Dell's collection out of that package, which has a hundred others.
+# collection ansible==VERSION: extracts only Dell's collection from that package.
 collection() {
   [ ! -d "$cache/$1" ] || return 0
   say "test-powerflex: installing dellemc.powerflex from $1"
@@ -54,7 +54,7 @@ all_members_are_up() { "$pflex" cluster status -o json | jq -e 'all(.members[]; 
 
 story() { PYTHONPATH=$cache/$1 python3 "$stories/with_servers.py" "$pflex" "$cluster_dir" "$port" "${@:2}"; }
 
-# playbook COLLECTION LIBRARY FILE [PID]: PID is killed once the playbook has made its volume.
+# playbook COLLECTION LIBRARY FILE [PID]: PID is killed once the playbook has created its volume.
 playbook() {
   # The modules write a log into the directory of the playbook.
   cp "$3" "$cluster_dir/playbook.yml"
@@ -101,7 +101,7 @@ prepare() {
 old_library=PyPowerFlex==1.14.1 new_library=PyPowerFlex==2.0.1 ansible_core=ansible-core==2.19.3 cinder=cinder==29.0.0
 
 if [ "$*" = quick ] && ! package $new_library --retries 0; then
-  say "test-powerflex: pip did not get $new_library, so NO REAL POWERFLEX CLIENT WAS TESTED"
+  say "test-powerflex: pip could not install $new_library, so NO REAL POWERFLEX CLIENT WAS TESTED"
   exit 0
 fi
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Dashboards and alerts against a real cluster and two real stores, while an application writes and things die. Prometheus scrapes the
-# cluster; VictoriaMetrics gets the same metrics by OTLP through a collector. Every query of every panel and of every alert must return
-# data in both, and what dies must raise its alerts. The overview of that time is drawn as an SVG. All other alerts are raised first, by
-# test-alerts.sh.
+# Tests dashboards and alerts against a real cluster under load with injected faults. Prometheus scrapes the cluster;
+# VictoriaMetrics receives the same metrics over OTLP through a collector. Every panel and alert query must return data
+# from both, and each fault must trigger its alerts. The overview dashboard of the run is rendered as an SVG.
+# test-alerts.sh runs first and covers the remaining alerts.
 # usage: test-telemetry.sh [PICTURE]      default: telemetry.svg beside the build. As root a disk fails, too.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -23,8 +23,8 @@ end() {
   cluster_end "$status"
 }
 
-# Every query as `WHERE <tab> QUERY`: those of the dashboards with the variables filled in, and those of the alerts without what
-# they compare with, so that a cluster that is well has an answer.
+# Prints every query as `WHERE <tab> QUERY`. Dashboard variables are substituted, and alert thresholds are removed so
+# that a healthy cluster returns data.
 queries() {
   jq -r --arg volume "$1" '.uid as $of | .panels[] | .title as $title | .targets[]
     | "\($of): \($title)\t\(.expr | gsub("\\$__rate_interval"; "20s") | gsub("\\$volume"; $volume))"' "$dashboards"/*.json
@@ -62,7 +62,7 @@ wait_for 30 "series of all seven processes by OTLP" answers "$pushed" 'count(pro
 
 if [ "$(id -u)" = 0 ]; then failing_disk_add sds1 || die "sds1 has no second disk"; fi
 volume_ready measured 256MiB || die "the volume cannot be opened"
-# So many a second whatever becomes of those before: what comes while the cluster stalls is late, too, as with real applications.
+# A fixed request rate, so that requests issued during a stall are delayed too, as in real applications.
 fio --ioengine=nbd --uri="$(nbd_uri measured)" --bs=4k --time_based --runtime=1200 --output=/dev/null \
   --name=load --rw=randrw --size=256m --iodepth=128 --rate_iops=200 \
   --name=log --rw=write --size=16m --iodepth=1 --rate_iops=10 --fsync=1 & started+=($!)
@@ -74,7 +74,7 @@ volume=$(curl -s "http://$scraped/api/v1/label/pflex_volume_id/values" | jq -r '
 for store in "$scraped" "$pushed"; do
   missing=0 count=0
   while IFS=$'\t' read -r where query; do
-    # Whether a process answers a scrape is known only to whoever scrapes.
+    # The `up` metric exists only in a store that scrapes.
     if [ "$store" = "$pushed" ] && [[ $query == "up{"* ]]; then continue; fi
     count=$((count + 1))
     wait_for 20 "$where" answers "$store" "$query" || { say "no data: $query"; missing=$((missing + 1)); }
@@ -83,14 +83,14 @@ for store in "$scraped" "$pushed"; do
   failed=$((failed + missing))
 done
 
-# What the picture shows. At its end all is well again.
-if raised PflexProcessDown; then die "an alert is raised although nothing was killed"; fi
+# The scenario shown in the picture. The cluster is healthy again at its end.
+if raised PflexProcessDown; then die "an alert is firing although nothing was killed"; fi
 start=$(date +%s)
 sleep 30
 victim=$(leader)
-happens "the leading MDM, $victim, is killed"
+happens "the MDM leader, $victim, is killed"
 process_kill "$victim"
-sleep 45 # away for 30 s: from then on it counts as such
+sleep 45 # an MDM counts as down after 30 s
 process_start "$victim"
 happens "$victim is started again"
 sleep 20
@@ -113,4 +113,4 @@ sleep 30
 "$root/scripts/test/telemetry-picture.py" --store "http://$pushed" --from "$start" --to "$(date +%s)" "${moments[@]}" >"$picture"
 say "telemetry: the overview of this run is in $picture"
 [ "$failed" = 0 ] || die "$failed queries or alerts failed"
-say "telemetry: what died raised its alerts"
+say "telemetry: each fault triggered its alerts"

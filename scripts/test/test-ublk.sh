@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# pflex-ublk against the kernel's driver: verified IO, a file system, a lost server, a read-only mapping, a clean end and a kill.
-# Needs root and `make ublk`. Where the kernel has no ublk_drv, with-kernel.sh runs this under one that has.
+# Tests pflex-ublk against the kernel driver: verified IO, a file system, a server failure, a read-only mapping, a clean
+# shutdown and a kill. Requires root and `make ublk`. If the kernel lacks ublk_drv, run it through with-kernel.sh.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
@@ -20,7 +20,7 @@ attach() {
   device=$(<"$cluster_dir/path")
 }
 detach() { local pid=$server; server=''; kill "-${1:-TERM}" "$pid" && wait "$pid"; }
-passes() { "${@:2}" >"$cluster_dir/step.log" 2>&1 || { cat "$cluster_dir/step.log" >&2; die "not so: $1"; }; say "ok: $1"; }
+passes() { "${@:2}" >"$cluster_dir/step.log" 2>&1 || { cat "$cluster_dir/step.log" >&2; die "check failed: $1"; }; say "ok: $1"; }
 fails() { ! "$@"; }
 job() { fio --name=job --iodepth=96 --rw=randwrite --bsrange=512-128k --size=16m --verify=crc32c --verify_state_save=0 "$@"; }
 on_device() { job --ioengine=libaio --direct=1 --filename="$device" "$@"; }
@@ -39,7 +39,7 @@ head -c 8M /dev/urandom >"$cluster_dir/file"
 mke2fs -qF -t ext4 "$device"
 mount "$device" "$mounted"
 process_kill sds1
-passes "a file is written while a server is lost" dd if="$cluster_dir/file" of="$mounted/file" bs=1M conv=fsync
+passes "a file is written while a server is down" dd if="$cluster_dir/file" of="$mounted/file" bs=1M conv=fsync
 detach KILL 2>/dev/null || true
 passes "after a kill IO fails, and does not hang" fails dd if="$mounted/file" of=/dev/null iflag=direct bs=4k
 umount "$mounted"
@@ -48,7 +48,7 @@ attach disk
 mount "$device" "$mounted"
 passes "the file has survived the kill" cmp "$cluster_dir/file" "$mounted/file"
 umount "$mounted"
-passes "the file system is sound" e2fsck -fn "$device"
+passes "the file system is consistent" e2fsck -fn "$device"
 passes "SIGTERM ends the process with status 0" detach
 passes "the device is gone" test ! -e "$device" -a ! -e "${device/ublkb/ublkc}"
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs a command as root in a virtual machine under another kernel, for drivers that this machine lacks. The guest has no network. It
-# sees this machine's files read-only, and an empty disk as target/scratch. Ends with the command's status.
+# sees this machine's files read-only, and an empty disk as target/scratch. Exits with the command's status.
 # usage: with-kernel.sh LINUX-IMAGE.deb COMMAND...      a kernel package of Debian for amd64; `apt-get download` gets one
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"

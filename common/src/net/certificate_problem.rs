@@ -22,8 +22,8 @@ use crate::clock::{rfc3339, wall_ms};
 
 /// Addresses whose problem is kept. A few explain an outage; the oldest entry goes first.
 const MAX_PROBLEMS: usize = 256;
-const RENEWAL: &str = "a running process renews a certificate from the cluster's CA automatically; one from your own CA must be \
-         replaced";
+const RENEWAL: &str =
+    "a running process renews a certificate from the cluster's CA by itself; one from your own CA must be replaced";
 
 /// A connection that failed because one end rejected the other's certificate.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

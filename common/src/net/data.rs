@@ -98,8 +98,8 @@ pub async fn accept_data(stream: TcpStream, tls: &TlsContext) -> io::Result<Data
     if first[0] != TLS_HANDSHAKE {
         let peer = tls.peer(stream.peer_addr()?, stream.local_addr().ok());
         if tls.is_required() && tls.secures_data() && !peer.is_our_own() {
-            let why = "TLS is required for data, but the peer uses plaintext from another host or as an untrusted local \
-                 user";
+            let why = "TLS is required for data, but the peer uses plaintext from another host or as an untrusted \
+                 local user";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
         return Ok(plain(stream, tls));

@@ -152,9 +152,7 @@ impl Peer {
         let owner = *self.owner.get_or_init(|| {
             let (remote, local) = self.ends().filter(|(remote, _)| remote.ip().to_canonical().is_loopback())?;
             owner_of(remote, local)
-                .inspect_err(
-                    |error| tracing::warn!(%remote, %error, "cannot determine the user of a local connection; treating it as unauthenticated"),
-                )
+                .inspect_err(|error| tracing::warn!(%remote, %error, "cannot determine the user of a local connection"))
                 .ok()
                 .flatten()
         });
